@@ -94,11 +94,11 @@ pub(crate) fn files(old: &Path, new: &Path, command: String) -> Result<BaselineR
     let has_changed = |field: &&str| old_report.pointer(field) != new_report.pointer(field);
     let changes =
         CONDITIONS.into_iter().filter(has_changed).map(|it| it[1..].replace(['/', '_'], " "));
-    let all = |rounds: &[Summary], figure| {
-        rounds.iter().filter_map(|it| it.get(figure)).collect::<Vec<_>>()
+    let all = |rounds: &[Summary], metric| {
+        rounds.iter().filter_map(|it| it.get(metric)).collect::<Vec<_>>()
     };
-    let ratio = |figure| {
-        Ratio::unpaired(&all(&new_rounds, figure), &all(&old_rounds, figure), Metric::ALL.len())
+    let ratio = |metric| {
+        Ratio::unpaired(&all(&new_rounds, metric), &all(&old_rounds, metric), Metric::ALL.len())
     };
     Ok(BaselineReport {
         schema: SCHEMA,

@@ -59,7 +59,7 @@ pub mod workload;
 
 use options::{
     AgentOptions, ClusterOptions, Command, Compared, OutputOptions, RespondOptions, join,
-    without_passwords,
+    mask_argument_passwords,
 };
 use report::{ClusterReport, Report, RunMetrics, Setting, publish};
 use responder::Responder;
@@ -95,7 +95,7 @@ pub fn execute(command: Command, argv: &[String]) -> Result<(), ExitError> {
         output.fail_if.iter().try_for_each(|it| it.check(is_ratio))?;
         export(output.prometheus)?;
     }
-    let line = join(&without_passwords(argv));
+    let line = join(&mask_argument_passwords(argv));
     match command {
         Command::Capacity(it) => {
             publish_and_check(&it.output, &Plan::of_capacity(&it)?.run(line)?, is_ratio)
@@ -159,7 +159,7 @@ fn load_cluster(options: &ClusterOptions, command: String) -> Result<ClusterRepo
         nodes: options.nodes,
         replicas: options.replica_count(),
         consistency: options.consistency.clone(),
-        node_options: without_passwords(&node_options),
+        node_options: mask_argument_passwords(&node_options),
         target: outcome.target.to_string(),
         preparation: outcome.preparation,
         figures: RunMetrics {

@@ -75,8 +75,8 @@ impl<T: Copy> Summary<T> {
 
     /// Returns the value for one metric.
     #[must_use]
-    pub const fn get(&self, figure: Metric) -> Option<T> {
-        match figure {
+    pub const fn get(&self, metric: Metric) -> Option<T> {
+        match metric {
             Metric::Rate => self.rate,
             Metric::P50 => self.p50_us,
             Metric::P99 => self.p99_us,
@@ -90,20 +90,20 @@ impl Summary {
     /// Extracts the metrics of a run.
     #[must_use]
     pub fn of(run: &RunMetrics) -> Self {
-        Self::new(|figure| figure.of(run))
+        Self::new(|metric| metric.of(run))
     }
 
     /// Computes the mean of each metric over the rounds in which it was measured.
     #[must_use]
     pub fn means(rounds: &[Self]) -> Summary<Estimate> {
-        Summary::new(|figure| Estimate::of(rounds.iter().filter_map(|it| it.get(figure))))
+        Summary::new(|metric| Estimate::of(rounds.iter().filter_map(|it| it.get(metric))))
     }
 
     /// Computes the paired ratios of `a` to `b`, each corrected for a `family` of that many ratios.
     #[must_use]
     pub fn ratios(a: &[Self], b: &[Self], family: usize) -> Summary<Ratio> {
         let pairs =
-            |figure| a.iter().zip(b).filter_map(move |(a, b)| a.get(figure).zip(b.get(figure)));
-        Summary::new(|figure| Ratio::of(pairs(figure), family))
+            |metric| a.iter().zip(b).filter_map(move |(a, b)| a.get(metric).zip(b.get(metric)));
+        Summary::new(|metric| Ratio::of(pairs(metric), family))
     }
 }

@@ -11,7 +11,7 @@ use crate::summary::{Metric, Summary};
 #[derive(Clone, Debug, PartialEq)]
 pub struct Threshold {
     text: String,
-    figure: Metric,
+    metric: Metric,
     is_above: bool,
     /// The limit, in microseconds if it is a duration.
     limit: f64,
@@ -23,13 +23,13 @@ impl FromStr for Threshold {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = |(name, limit): (&str, &str)| {
-            let figure =
+            let metric =
                 Metric::ALL.into_iter().find(|it| it.name().eq_ignore_ascii_case(name.trim()))?;
             let number = limit.trim().parse().ok().filter(|it: &f64| it.is_finite());
             let time =
                 || humantime::parse_duration(limit.trim()).ok().map(|it| it.as_secs_f64() * 1e6);
             let (limit, is_above) = (number.or_else(time)?, text.contains('>'));
-            Some(Self { text: text.to_owned(), figure, is_above, limit, is_time: number.is_none() })
+            Some(Self { text: text.to_owned(), metric, is_above, limit, is_time: number.is_none() })
         };
         text.split_once(['<', '>'])
             .and_then(parse)
@@ -50,10 +50,10 @@ impl Threshold {
     ///
     /// Returns a message if the units differ.
     pub fn check(&self, is_ratio: bool) -> Result<(), String> {
-        let why = match (self.is_time, self.figure) {
+        let why = match (self.is_time, self.metric) {
             (true, _) if is_ratio => "a comparison yields ratios: give a number, such as 'p99>1.2'",
             (true, Metric::Rate) => "the limit for rate must be a number of requests per second",
-            (false, figure) if !is_ratio && figure != Metric::Rate => {
+            (false, metric) if !is_ratio && metric != Metric::Rate => {
                 "the limit must be a duration, such as 'p99>5ms'"
             }
             _ => return Ok(()),
@@ -72,8 +72,8 @@ impl Threshold {
         metrics: &Summary<Estimate>,
         is_ratio: bool,
     ) -> Result<Option<String>, String> {
-        let name = self.figure.name();
-        let found = metrics.get(self.figure).ok_or_else(|| {
+        let name = self.metric.name();
+        let found = metrics.get(self.metric).ok_or_else(|| {
             format!("{self}: {name} was not measured in every round, or is only a lower bound")
         })?;
         let single = (!is_ratio).then_some((found.mean, found.mean));

@@ -50,7 +50,11 @@ impl Streams for Relay {
             let mut connecting = [PollFd::new(&dialled.socket, PollFlags::OUT)];
             poll(&mut connecting, None).expect("it ends");
             if tcp.finish(&dialled.socket).is_ok() && own.write_all(b"+").is_ok() {
-                join(fault, own, Arc::into_inner(dialled.socket).expect("there is no other reference"));
+                join(
+                    fault,
+                    own,
+                    Arc::into_inner(dialled.socket).expect("there is no other reference"),
+                );
             }
         });
         Ok(Dialled { socket: Arc::new(user.into()), ready: Interest::Readable })

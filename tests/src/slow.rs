@@ -9,7 +9,7 @@
 //! | [`Control::read`], [`Control::fail_read`] | a started read succeeds or fails |
 //! | [`Control::hold_commits`], [`Control::commit`] | the WAL stops or resumes becoming durable |
 //! | [`Control::fail_log`] | the WAL fails |
-//! | [`Control::fill_log`], [`Control::fill_log_of`], [`Control::make_room`] | the WAL is full in all shards, is full in one shard, or has space again |
+//! | [`Control::fill_log`], [`Control::fill_log_of`], [`Control::free_capacity`] | the WAL is full in all shards, is full in one shard, or has space again |
 //! | [`Control::fill_disk`] | all writes except deletions are rejected |
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,7 +43,7 @@ struct State {
     full_shard: Option<u16>,
     is_disk_full: bool,
     commit_requests: usize,
-    waiting_for_room: usize,
+    capacity_waiter_count: usize,
     released_count: usize,
     closed_count: usize,
     applied_count: usize,
@@ -141,7 +141,7 @@ impl Control {
     }
 
     /// Frees WAL space in all shards.
-    pub fn make_room(&self) {
+    pub fn free_capacity(&self) {
         let mut state = self.state();
         state.is_log_full = false;
         state.full_shard = None;
@@ -154,8 +154,8 @@ impl Control {
 
     /// Returns the number of writes that found the WAL full.
     #[must_use]
-    pub fn waiting_for_room(&self) -> usize {
-        self.state().waiting_for_room
+    pub fn capacity_waiter_count(&self) -> usize {
+        self.state().capacity_waiter_count
     }
 
     /// Returns the number of applied writes.
@@ -192,7 +192,7 @@ impl Control {
 enum WaitReason {
     /// The values of these keys.
     Values(Vec<Vec<u8>>),
-    Room,
+    Capacity,
 }
 
 /// One shard's store.
@@ -244,7 +244,7 @@ impl Slow {
     }
 
     /// Checks that there is space for a write, or for a deletion if `has_value` is `false`.
-    fn find_room(&mut self, has_value: bool) -> Result<(), Error> {
+    fn reserve_capacity(&mut self, has_value: bool) -> Result<(), Error> {
         let mut state = self.control.state();
         if self.has_failed {
             return Err(Error::LogFailed);
@@ -253,9 +253,9 @@ impl Slow {
             return Err(Error::DiskFull);
         }
         if state.is_full(self.range) {
-            state.waiting_for_room += 1;
+            state.capacity_waiter_count += 1;
             drop(state);
-            return Err(Error::Busy(self.ticket(WaitReason::Room)));
+            return Err(Error::Busy(self.ticket(WaitReason::Capacity)));
         }
         Ok(())
     }
@@ -317,12 +317,12 @@ impl Records for Slow {
         mutation: &Mutation<'_>,
         now: WallTime,
     ) -> Result<Applied, Error> {
-        self.find_room(mutation.value.is_some())?;
+        self.reserve_capacity(mutation.value.is_some())?;
         self.merge(token, mutation, now)
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
-        self.find_room(mutations.iter().any(|(_, mutation)| mutation.value.is_some()))?;
+        self.reserve_capacity(mutations.iter().any(|(_, mutation)| mutation.value.is_some()))?;
         self.memory.admit(mutations, now)
     }
 
@@ -373,7 +373,7 @@ impl Log for Slow {
         for (ticket, waits) in &self.waiting {
             let result = match waits {
                 WaitReason::Values(keys) => read_result(&state, keys),
-                WaitReason::Room => (!state.is_full(self.range)).then_some(Ok(())),
+                WaitReason::Capacity => (!state.is_full(self.range)).then_some(Ok(())),
             };
             over.extend(result.map(|result| (*ticket, result)));
         }
@@ -537,9 +537,9 @@ impl Keyspace for Slow {
     fn clear(&mut self, version: Version) -> Result<(), Error> {
         let mut state = self.control.state();
         if state.is_full(self.range) {
-            state.waiting_for_room += 1;
+            state.capacity_waiter_count += 1;
             drop(state);
-            return Err(Error::Busy(self.ticket(WaitReason::Room)));
+            return Err(Error::Busy(self.ticket(WaitReason::Capacity)));
         }
         drop(state);
         self.memory.clear(version)?;

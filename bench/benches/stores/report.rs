@@ -76,14 +76,14 @@ impl Compared {
     }
 
     fn of(runs: &[Run]) -> Self {
-        Self::new(|figure| Spread::of(runs.iter().filter_map(figure)))
+        Self::new(|metric| Spread::of(runs.iter().filter_map(metric)))
     }
 
     fn ratios(a: &[Run], b: &[Run]) -> Self {
         let ratio = |a: f64, b: f64| (b > 0.0).then(|| a / b);
-        Self::new(|figure| {
+        Self::new(|metric| {
             let pairs = a.iter().zip(b);
-            Spread::of(pairs.filter_map(|(a, b)| ratio(figure(a)?, figure(b)?)))
+            Spread::of(pairs.filter_map(|(a, b)| ratio(metric(a)?, metric(b)?)))
         })
     }
 
@@ -218,7 +218,7 @@ pub(crate) fn print(report: &Report) -> io::Result<()> {
     if let Some(reason) = &report.partial {
         writeln!(out, "PARTIAL   {reason}")?;
     }
-    print_figures(&mut out, report)?;
+    print_metrics(&mut out, report)?;
     print_ratios(&mut out, report)?;
     writeln!(out, "\ndurability of an acknowledged write")?;
     for it in &report.stores {
@@ -249,7 +249,7 @@ fn print_cpus(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
 
 const COLUMNS: [&str; 6] = ["req/s", "p50 us", "p99 us", "p99.9 us", "CPU us/req", "disk MiB"];
 
-fn print_figures(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
+fn print_metrics(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
     writeln!(
         out,
         "\n{:<9}{:<10}{}  CPUs awaited, errors, missing",
@@ -308,6 +308,6 @@ fn row(cells: [impl std::fmt::Display; 6]) -> String {
     cells.iter().map(|it| format!("{it:>12}")).collect()
 }
 
-fn number(figure: Option<f64>, decimals: usize) -> String {
-    figure.map_or_else(|| ABSENT.to_owned(), |it| format!("{it:.decimals$}"))
+fn number(metric: Option<f64>, decimals: usize) -> String {
+    metric.map_or_else(|| ABSENT.to_owned(), |it| format!("{it:.decimals$}"))
 }

@@ -170,7 +170,7 @@ impl Faults {
 
     /// Returns true if any remaining event drains a node.
     #[must_use]
-    pub fn drain_nodes(&self) -> bool {
+    pub fn has_drain_event(&self) -> bool {
         self.left.iter().any(|event| event.action == Action::Drain)
     }
 
@@ -209,7 +209,7 @@ mod tests {
     #[test]
     fn upgrade_drains_the_node_first() {
         let mut faults = faults("2s:upgrade:1").unwrap();
-        assert!(faults.drain_nodes());
+        assert!(faults.has_drain_event());
         let events = std::iter::from_fn(|| faults.next_due(Duration::from_secs(9)));
         let events: Vec<_> = events.map(|event| (event.at.as_secs(), event.to_string())).collect();
         let expected = [(2, "drain node 1"), (3, "stop node 1"), (4, "upgrade node 1")];

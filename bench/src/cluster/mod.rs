@@ -106,7 +106,7 @@ pub fn run(options: &ClusterOptions, workload: &Workload) -> Result<Outcome, Err
     let mut target = RemoteTarget::open(&url, workload.clone(), measure)?;
     let preparation = target.prepare()?;
     let faults = options.faults()?;
-    let follows = faults.drain_nodes();
+    let follows = faults.has_drain_event();
     let _health_checker =
         follows.then(|| HealthChecker::start(nodes.admin_addresses(), target.readiness()));
     let chaos = Rc::new(RefCell::new(Chaos { nodes, faults, done: Vec::new(), failure: None }));

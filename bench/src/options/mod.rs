@@ -25,7 +25,7 @@ pub use respond::{AgentOptions, RespondOptions};
 pub use search::{KneeOption, SearchOptions};
 pub use server::ServerOptions;
 pub use sweep::SweepOptions;
-pub use target::{TargetName, join, without_password, without_passwords};
+pub use target::{TargetName, join, mask_argument_passwords, mask_url_passwords};
 pub use transport::{TransportOptions, TransportTarget};
 pub use workload::{DistributionName, TimeRange, WorkloadOptions};
 
@@ -123,7 +123,7 @@ impl Command {
 pub fn usage_error_line(error: &clap::Error) -> String {
     let text = error.to_string();
     let what = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
-    without_password(&what.split_whitespace().collect::<Vec<_>>().join(" "))
+    mask_url_passwords(&what.split_whitespace().collect::<Vec<_>>().join(" "))
 }
 
 /// Options of `run`.

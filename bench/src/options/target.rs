@@ -81,7 +81,7 @@ fn from_redis_address(text: &str) -> Option<Result<String, String>> {
 impl fmt::Display for TargetName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Remote(url) => f.write_str(&without_password(url)),
+            Self::Remote(url) => f.write_str(&mask_url_passwords(url)),
             Self::InCore => f.write_str("in-core"),
             Self::Embedded => f.write_str("embedded"),
         }
@@ -90,7 +90,7 @@ impl fmt::Display for TargetName {
 
 /// Replaces the passwords of URLs in `text` with `***`.
 #[must_use]
-pub fn without_password(text: &str) -> String {
+pub fn mask_url_passwords(text: &str) -> String {
     let mut shown = String::new();
     let mut rest = text;
     while let Some((before, after)) = rest.split_once("://") {
@@ -115,7 +115,7 @@ pub fn without_password(text: &str) -> String {
 /// Replaces the passwords in a command line with `***`: in URLs, in the values of options and
 /// variables with password-like names, and in nested command lines.
 #[must_use]
-pub fn without_passwords(argv: &[String]) -> Vec<String> {
+pub fn mask_argument_passwords(argv: &[String]) -> Vec<String> {
     let is_secret = |name: &str| {
         let name = name.to_lowercase();
         name == "-a"
@@ -134,13 +134,13 @@ pub fn without_passwords(argv: &[String]) -> Vec<String> {
         let inner = shlex::split(value)
             .filter(|it| *it != [value] || !prefix.is_empty())
             .unwrap_or_default();
-        let masked = without_passwords(&inner);
+        let masked = mask_argument_passwords(&inner);
         if is_secret(name) {
             format!("{prefix}***")
         } else if masked == inner {
-            without_password(word)
+            mask_url_passwords(word)
         } else {
-            without_password(&format!("{prefix}{}", join(&masked)))
+            mask_url_passwords(&format!("{prefix}{}", join(&masked)))
         }
     };
     argv.iter().enumerate().map(mask).collect()
@@ -189,11 +189,11 @@ mod tests {
             "redis-server --user me on '>s3cret'",
             "capacity resp://me:s3cret@host:1 --like=redis://:s3cret@other",
         ] {
-            let shown = join(&without_passwords(&shlex::split(line).unwrap()));
+            let shown = join(&mask_argument_passwords(&shlex::split(line).unwrap()));
             assert!(!shown.contains("s3cret") && shown.contains("***"), "{shown}");
         }
         let line = "run --cmd 'gridkv --listen 127.0.0.1:{port}' --mix get=1 --password-file x";
-        assert_eq!(join(&without_passwords(&shlex::split(line).unwrap())), line);
+        assert_eq!(join(&mask_argument_passwords(&shlex::split(line).unwrap())), line);
     }
 
     #[test]
@@ -205,7 +205,7 @@ mod tests {
             ("resp://me:p'a ?ss@a:1", "resp://me:***@a:1"),
             ("in-core", "in-core"),
         ] {
-            assert_eq!(without_password(text), shown);
+            assert_eq!(mask_url_passwords(text), shown);
         }
     }
 }

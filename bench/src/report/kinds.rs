@@ -210,7 +210,7 @@ fn too_many_errors<'a>(
 }
 
 fn estimates(ratios: &Summary<Ratio>) -> Summary<Estimate> {
-    Summary::new(|figure| Some(ratios.get(figure)?.estimate))
+    Summary::new(|metric| Some(ratios.get(metric)?.estimate))
 }
 
 impl Report for RunReport {
@@ -350,6 +350,6 @@ impl Report for ClusterReport {
     }
 
     fn threshold_metrics(&self, _: bool) -> Summary<Estimate> {
-        Summary::new(|figure| figure.of(&self.figures).map(Estimate::single))
+        Summary::new(|metric| metric.of(&self.figures).map(Estimate::single))
     }
 }

@@ -22,8 +22,8 @@ pub(super) fn table(
 }
 
 /// Returns the formatter for a metric.
-pub(super) fn format_of(figure: Metric) -> fn(f64) -> String {
-    if figure == Metric::Rate { digits } else { time }
+pub(super) fn format_of(metric: Metric) -> fn(f64) -> String {
+    if metric == Metric::Rate { digits } else { time }
 }
 
 /// Builds the table of a run's latency percentiles, overall and per operation.

@@ -275,16 +275,18 @@ pub fn complete_curves(
 #[must_use]
 pub fn best(rows: &[Row], bound: Option<Bound>) -> Vec<usize> {
     let mean =
-        |index: usize, figure| rows[index].means.get(figure).map_or(f64::INFINITY, |it| it.mean);
-    let mut fit: Vec<usize> = (0..rows.len()).filter(|it| rows[*it].is_eligible(bound)).collect();
+        |index: usize, metric| rows[index].means.get(metric).map_or(f64::INFINITY, |it| it.mean);
+    let mut eligible: Vec<usize> =
+        (0..rows.len()).filter(|it| rows[*it].is_eligible(bound)).collect();
     let Some(&leader) =
-        fit.iter().max_by(|a, b| mean(**a, Metric::Rate).total_cmp(&mean(**b, Metric::Rate)))
+        eligible.iter().max_by(|a, b| mean(**a, Metric::Rate).total_cmp(&mean(**b, Metric::Rate)))
     else {
-        return fit;
+        return eligible;
     };
-    fit.retain(|it| rate_ratio(rows, *it, leader).is_none_or(|it| it.verdict != Verdict::Lower));
-    fit.sort_by(|a, b| mean(*a, Metric::Cpu).total_cmp(&mean(*b, Metric::Cpu)));
-    fit
+    eligible
+        .retain(|it| rate_ratio(rows, *it, leader).is_none_or(|it| it.verdict != Verdict::Lower));
+    eligible.sort_by(|a, b| mean(*a, Metric::Cpu).total_cmp(&mean(*b, Metric::Cpu)));
+    eligible
 }
 
 /// Returns the throughput ratio of row `index` to row `other`. The confidence interval is corrected

@@ -17,7 +17,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use rustix::thread::{CpuSet, sched_setaffinity};
 
 use super::{Error, orphans};
-use crate::options::{join, without_passwords};
+use crate::options::{join, mask_argument_passwords};
 
 /// How long to wait for a graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,7 +52,7 @@ impl Process {
     ///
     /// Fails if the process cannot be started. Nothing is left running.
     pub fn start(argv: &[String], output: PathBuf, cpus: &BTreeSet<usize>) -> Result<Self, Error> {
-        let command = join(&without_passwords(argv));
+        let command = join(&mask_argument_passwords(argv));
         let prepare = |source| Error::Prepare { context: output.display().to_string(), source };
         let out = File::create(&output).map_err(prepare)?;
         let error = out.try_clone().map_err(prepare)?;

@@ -145,7 +145,7 @@ impl std::fmt::Display for Side {
         match &self.target {
             TargetTemplate::Auto => f.write_str(TargetTemplate::AUTO),
             TargetTemplate::Plain(name) => name.fmt(f),
-            TargetTemplate::Text(text) => f.write_str(&crate::options::without_password(text)),
+            TargetTemplate::Text(text) => f.write_str(&crate::options::mask_url_passwords(text)),
         }
     }
 }

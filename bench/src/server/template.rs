@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::str::FromStr;
 
 use super::{Error, Values};
-use crate::options::{TargetName, without_password, without_passwords};
+use crate::options::{TargetName, mask_argument_passwords, mask_url_passwords};
 
 /// A command line with placeholders.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,7 +101,7 @@ impl TargetTemplate {
             return Ok(target.clone());
         }
         let text = fill(self.text(), values)?;
-        text.parse().map_err(|why| Error::Target { text: without_password(&text), why })
+        text.parse().map_err(|why| Error::Target { text: mask_url_passwords(&text), why })
     }
 
     fn text(&self) -> &str {
@@ -169,7 +169,7 @@ fn fill(text: &str, values: &Values) -> Result<String, Error> {
         filled.push_str(match part {
             Part::Plain(text) => text,
             Part::Placeholder(name) => values.get(name).ok_or_else(|| Error::Placeholder {
-                text: without_passwords(&[text.to_owned()]).concat(),
+                text: mask_argument_passwords(&[text.to_owned()]).concat(),
                 name: name.to_owned(),
                 known: known(values),
             })?,

@@ -148,15 +148,15 @@ impl Pair {
         let [mut writer, mut reader] = self.connect()?;
         let reading = thread::spawn(move || reader.read_to_end());
         let message = vec![7; size];
-        let (began_at, cpu) = (Instant::now(), cpu_time());
+        let (started_at, cpu) = (Instant::now(), cpu_time());
         writer.write(&message)?;
-        while began_at.elapsed() < duration {
+        while started_at.elapsed() < duration {
             writer.write(&message)?;
         }
         writer.finish()?;
         let bytes =
             reading.join().map_err(|_| io::Error::other("the reader thread panicked"))??;
-        metrics.elapsed += began_at.elapsed();
+        metrics.elapsed += started_at.elapsed();
         metrics.cpu += cpu_time().saturating_sub(cpu);
         metrics.messages += bytes / size as u64;
         Ok(())
@@ -177,8 +177,8 @@ impl Pair {
             echo_server.finish()
         });
         let mut message = vec![7; size];
-        let began_at = Instant::now();
-        while metrics.latencies.is_empty() || began_at.elapsed() < duration {
+        let started_at = Instant::now();
+        while metrics.latencies.is_empty() || started_at.elapsed() < duration {
             let sent_at = Instant::now();
             client.write(&message)?;
             client.read(&mut message)?;

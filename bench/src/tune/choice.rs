@@ -50,8 +50,8 @@ pub struct Trial {
 }
 
 impl Trial {
-    fn verdict(&self, figure: Metric) -> Option<Verdict> {
-        Some(self.ratios.get(figure)?.verdict)
+    fn verdict(&self, metric: Metric) -> Option<Verdict> {
+        Some(self.ratios.get(metric)?.verdict)
     }
 
     /// Returns true if further rounds could change the trial's outcome.
@@ -64,11 +64,11 @@ impl Trial {
     }
 
     /// Returns true if the trial is a candidate and either has higher throughput, or has no worse
-    /// throughput and a lower `figure`.
-    fn is_better(&self, figure: Metric) -> bool {
+    /// throughput and a lower `metric`.
+    fn is_better(&self, metric: Metric) -> bool {
         let is_better = match self.verdict(Metric::Rate) {
             Some(Verdict::Higher) => true,
-            Some(Verdict::NoDifference) => self.verdict(figure) == Some(Verdict::Lower),
+            Some(Verdict::NoDifference) => self.verdict(metric) == Some(Verdict::Lower),
             _ => false,
         };
         is_better && self.role == Role::Candidate && self.row.is_eligible(None)
@@ -150,7 +150,7 @@ pub(super) fn finalists(defaults: &Values, trials: &[Trial]) -> Vec<Values> {
     let mut finalists = vec![defaults.clone()];
     for metrics in [&[Metric::Cpu][..], &[Metric::Cpu, Metric::P99]] {
         let mut better: Vec<&Trial> =
-            trials.iter().filter(|it| metrics.iter().any(|figure| it.is_better(*figure))).collect();
+            trials.iter().filter(|it| metrics.iter().any(|metric| it.is_better(*metric))).collect();
         better.sort_by(|a, b| rate(a).total_cmp(&rate(b)));
         let mut options = defaults.clone();
         options.extend(better.iter().map(|it| (it.option.to_owned(), it.value.clone())));

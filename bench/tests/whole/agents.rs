@@ -63,8 +63,8 @@ fn agents_share_load_and_reject_wrong_token() {
         String::from_utf8_lossy(&refused.stderr).contains("GRIDKV_BENCH_TOKEN does not match"),
         "{refused:?}"
     );
-    let figures = &json(&program(TOKEN, &line).output().unwrap())["figures"];
-    assert_eq!([&figures["requests"], &figures["latency"]["count"]], [1001, 1001]);
+    let metrics = &json(&program(TOKEN, &line).output().unwrap())["figures"];
+    assert_eq!([&metrics["requests"], &metrics["latency"]["count"]], [1001, 1001]);
     assert_eq!(
         engine.handle().blocking().stats().unwrap().key_count,
         1001,

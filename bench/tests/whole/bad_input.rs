@@ -75,9 +75,9 @@ fn excess_errors_fail_but_still_report_results() {
     let line = format!("{SMALL} --reads 0.5 --json -").replace("--duration 50ms", "-n 200");
     let failed = bench("errors", &arguments, &line);
     failed.fails_with("of the requests failed, --errors-max is 1 %");
-    let figures = &failed.json()["figures"];
-    assert!(figures["errors"]["error_replies"].as_u64().unwrap() > 0);
-    assert!(figures["rate"].as_f64().unwrap() > 0.0);
+    let metrics = &failed.json()["figures"];
+    assert!(metrics["errors"]["error_replies"].as_u64().unwrap() > 0);
+    assert!(metrics["rate"].as_f64().unwrap() > 0.0);
     bench("errors", &arguments, &format!("{line} --errors-max 1")).succeeds();
 }
 

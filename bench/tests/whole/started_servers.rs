@@ -42,8 +42,8 @@ fn cpu_time_covers_all_server_processes() {
     let run =
         bench("several", &["run", "--cmd", &first, "--cmd", &second], &format!("{SMALL} --json -"));
     run.succeeds();
-    let figures = &run.json()["figures"];
-    assert_eq!(figures["server"]["process_ids"].as_array().unwrap().len(), 2);
+    let metrics = &run.json()["figures"];
+    assert_eq!(metrics["server"]["process_ids"].as_array().unwrap().len(), 2);
 }
 
 #[test]

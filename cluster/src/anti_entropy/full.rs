@@ -85,7 +85,7 @@ impl Section {
         }
         for peer in self.peers.iter_mut().filter(|it| it.node != node) {
             if std::mem::take(&mut peer.has_skipped) {
-                (peer.begun_at, peer.due_at) = (None, now);
+                (peer.started_at, peer.due_at) = (None, now);
             }
         }
     }

@@ -315,8 +315,8 @@ impl AntiEntropy {
         }
         for node in view.reachable.iter().filter(|node| !was_reachable(node)) {
             let newer_than = self.lost_at.remove(node).unwrap_or(self.opened_at);
-            let is_behind = view.own.is_some_and(|own| view.is_behind(own));
-            let delay = if is_behind { Duration::ZERO } else { RECONNECT_DELAY };
+            let is_recovering = view.own.is_some_and(|own| view.is_recovering(own));
+            let delay = if is_recovering { Duration::ZERO } else { RECONNECT_DELAY };
             self.schedule_comparison(*node, now.at + delay, newer_than);
         }
         if let Some(before) = &before {
@@ -328,7 +328,7 @@ impl AntiEntropy {
             pass.fail();
         }
         self.is_incomplete =
-            self.is_behind() || self.sections.iter().any(|it| it.is_to_be_filled(view));
+            self.is_recovering() || self.sections.iter().any(|it| it.is_to_be_filled(view));
         self.report_at = self.is_incomplete.then_some(now.at);
         self.schedule();
     }
@@ -360,12 +360,12 @@ impl AntiEntropy {
         let cut = sections(view, &self.shards, self.config.quorums, self.config.section_slots, now);
         let former = std::mem::replace(&mut self.sections, cut);
         let mut former = former.into_iter().peekable();
-        let is_behind = view.own.is_some_and(|own| view.is_behind(own));
+        let is_recovering = view.own.is_some_and(|own| view.is_recovering(own));
         for section in &mut self.sections {
             section.peers.iter_mut().for_each(|it| it.newer_than = self.opened_at);
             let is_before = |it: &Section| it.stretch.first < section.stretch.first;
             while former.next_if(is_before).is_some() {}
-            let is_needed = is_behind || section.is_to_be_filled(view);
+            let is_needed = is_recovering || section.is_to_be_filled(view);
             let may_stay = |it: &Section| it.since == section.since || !is_needed;
             let is_same = |it: &Section| it.stretch == section.stretch && may_stay(it);
             if let Some(same) = former.next_if(is_same) {
@@ -529,9 +529,9 @@ impl AntiEntropy {
     fn report_progress(&mut self, now: Instant) {
         let Some(view) = self.view.clone() else { return };
         self.report_at = self.is_incomplete.then_some(now + REPORT_INTERVAL);
-        let is_behind = self.is_behind();
+        let is_recovering = self.is_recovering();
         let mut filled: Vec<Filled> = Vec::new();
-        let is_filled = |it: &&Section| it.is_to_be_filled(&view) && it.is_filled(is_behind);
+        let is_filled = |it: &&Section| it.is_to_be_filled(&view) && it.is_filled(is_recovering);
         for Section { stretch, since, .. } in self.sections.iter().filter(is_filled) {
             let (first, last) = (stretch.first.slot().number(), stretch.last.slot().number());
             match filled.last_mut() {
@@ -545,15 +545,15 @@ impl AntiEntropy {
             self.outputs.push_back(AntiEntropyOutput::Filled(filled));
         }
         let mut present = self.sections.iter().filter(|it| it.is_present);
-        if is_behind && present.all(|it| it.is_whole(true)) {
+        if is_recovering && present.all(|it| it.is_whole(true)) {
             let unverified_count = self.sections.iter().filter(|it| it.is_unverified()).count();
             self.outputs.push_back(AntiEntropyOutput::CaughtUp { unverified_count });
         }
     }
 
     /// Returns true if this node is recovering, and so may be missing writes that it acknowledged.
-    fn is_behind(&self) -> bool {
-        self.view.as_ref().is_some_and(|view| view.own.is_some_and(|own| view.is_behind(own)))
+    fn is_recovering(&self) -> bool {
+        self.view.as_ref().is_some_and(|view| view.own.is_some_and(|own| view.is_recovering(own)))
     }
 
     fn ask(&mut self, now: Instant, versions: &impl Versions) {
@@ -576,14 +576,14 @@ impl AntiEntropy {
     /// Starts the next comparison. Incomplete sections go first, then the most overdue.
     fn begin(&mut self, now: Instant) {
         let Some(view) = self.view.clone() else { return };
-        let is_behind = self.is_behind();
+        let is_recovering = self.is_recovering();
         let mut next = None;
         for (at, section) in self.sections.iter().enumerate() {
             let is_incomplete = self.is_incomplete
                 && if section.is_to_be_filled(&view) {
-                    !section.is_filled(is_behind)
+                    !section.is_filled(is_recovering)
                 } else {
-                    is_behind && !section.is_whole(is_behind)
+                    is_recovering && !section.is_whole(is_recovering)
                 };
             for peer in section.peers.iter().filter(|peer| peer.due_at <= now) {
                 let rank = (!is_incomplete, peer.due_at, at);
@@ -613,37 +613,37 @@ impl AntiEntropy {
 
     /// Completes a comparison and schedules the next one.
     fn end(&mut self, now: Instant, at: usize, pass: &Pass, ended: PassProgress) {
-        let (node, begun_at) = (pass.peer, pass.begun_at);
+        let (node, started_at) = (pass.peer, pass.started_at);
         let Some(view) = self.view.clone() else { return };
-        let (is_behind, section) = (self.is_behind(), &mut self.sections[at]);
-        let is_incomplete = is_behind || section.is_to_be_filled(&view);
+        let (is_recovering, section) = (self.is_recovering(), &mut self.sections[at]);
+        let is_incomplete = is_recovering || section.is_to_be_filled(&view);
         let peer = section.peers.iter_mut().find(|peer| peer.node == node);
         let peer = peer.expect("the compared peer is in its section");
         peer.refusal = pass.refusal;
         if let PassProgress::Done { is_whole } = ended {
             self.stats.compared += 1;
-            self.round.count_work(now.saturating_since(begun_at));
+            self.round.count_work(now.saturating_since(started_at));
             peer.failed_count = 0;
             let jitter = self.config.interval.mul_f64(self.rng.f64() / 5.0);
             peer.due_at = now + (self.config.interval - jitter);
             peer.newer_than = Timestamp::ZERO;
-            (peer.compared_at, peer.begun_at) = (Some(now), Some(begun_at));
+            (peer.compared_at, peer.started_at) = (Some(now), Some(started_at));
             // The peer may have received missing writes since the request.
             peer.merged = match peer.merged {
                 Merged::Complete => Merged::Complete,
                 _ if is_whole => Merged::Complete,
-                _ => Merged::Behind,
+                _ => Merged::Incomplete,
             };
             section.recheck_skipped(node, now);
-            if is_incomplete && !section.is_whole(is_behind) {
-                let unsure = section.peers.iter_mut().filter(|it| it.merged == Merged::Behind);
+            if is_incomplete && !section.is_whole(is_recovering) {
+                let unsure = section.peers.iter_mut().filter(|it| it.merged == Merged::Incomplete);
                 unsure.for_each(|it| it.due_at = it.due_at.min(now + REPORT_INTERVAL));
             }
             if let Some(at) = &mut self.report_at {
                 // Report immediately when all sections are done, otherwise once per second.
                 let is_done = |it: &Section| match it.is_to_be_filled(&view) {
-                    true => it.is_filled(is_behind),
-                    false => !is_behind || it.is_whole(is_behind),
+                    true => it.is_filled(is_recovering),
+                    false => !is_recovering || it.is_whole(is_recovering),
                 };
                 *at = if self.sections.iter().all(is_done) {
                     now

@@ -20,7 +20,7 @@ impl AntiEntropy {
     /// store was replaced or the compared slots are being backfilled.
     pub(super) fn trusted_deletions_through(&self) -> Version {
         let is_new = self.pass.as_ref().is_some_and(|(at, _)| !self.sections[*at].is_present);
-        let view = self.view.as_ref().filter(|_| self.is_behind() || is_new);
+        let view = self.view.as_ref().filter(|_| self.is_recovering() || is_new);
         view.map_or(Version::ZERO, |view| view.topology.collection.collected())
     }
 

@@ -71,7 +71,7 @@ pub(super) struct Pass {
     has_failed: bool,
     /// The reason for the local store's most recent rejection of a record.
     pub(super) refusal: Option<Reason>,
-    pub(super) begun_at: Instant,
+    pub(super) started_at: Instant,
     /// Deadline for the next reply.
     pub(super) until: Instant,
     patience: Duration,
@@ -99,7 +99,7 @@ impl Pass {
             is_whole: true,
             has_failed: false,
             refusal: None,
-            begun_at: now,
+            started_at: now,
             until: now + patience,
             patience,
         }

@@ -45,7 +45,7 @@ pub struct Garbage {
 pub(super) struct Round {
     number: u64,
     /// Time at which this node learned of the round.
-    begun_at: Instant,
+    started_at: Instant,
     /// All writes up to this timestamp had arrived when the round started.
     floor: Timestamp,
     /// Time of the next check for whether to start comparing or to report.
@@ -87,7 +87,7 @@ impl AntiEntropy {
         if self.round.number != number {
             self.round = Round {
                 number,
-                begun_at: now.at,
+                started_at: now.at,
                 floor: before(now.timestamp(), self.config.drift_max),
                 check_at: Some(now.at + PAUSE_MIN),
                 is_active: false,
@@ -101,7 +101,7 @@ impl AntiEntropy {
     /// its own.
     pub fn join_round(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.round.is_active, true) {
-            self.want_since(now, self.round.begun_at);
+            self.want_since(now, self.round.started_at);
         }
     }
 
@@ -113,12 +113,12 @@ impl AntiEntropy {
                 let pause =
                     versions.garbage().pause(self.round.last_work, view.topology.members.len());
                 let pause = pause.unwrap_or(Duration::MAX).min(self.config.interval);
-                if now.at.saturating_since(self.round.begun_at) >= pause {
+                if now.at.saturating_since(self.round.started_at) >= pause {
                     self.join_round(now.at);
                 }
             }
             let mut peers = self.sections.iter().flat_map(|it| &it.peers);
-            if self.round.is_active && peers.all(|it| it.is_compared_since(self.round.begun_at)) {
+            if self.round.is_active && peers.all(|it| it.is_compared_since(self.round.started_at)) {
                 // The clock may have been wrong at the start of the round or may be wrong now.
                 let floor = self.round.floor.min(before(now.timestamp(), self.config.drift_max));
                 self.outputs.push_back(AntiEntropyOutput::Settled(self.round.number, floor));

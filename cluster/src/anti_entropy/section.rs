@@ -16,7 +16,7 @@ pub(super) enum Merged {
     /// No comparison with the peer has completed.
     No,
     /// All of the peer's records are merged, but the peer may have been incomplete.
-    Behind,
+    Incomplete,
     /// All of the peer's records are merged, and the peer held every write that it acknowledged.
     Complete,
 }
@@ -36,7 +36,7 @@ pub(super) struct Peer {
     /// End time of the last successful comparison.
     pub(super) compared_at: Option<Instant>,
     /// Start time of that comparison; `None` if the replica set has changed since.
-    pub(super) begun_at: Option<Instant>,
+    pub(super) started_at: Option<Instant>,
     /// Number of consecutive failed comparisons.
     pub(super) failed_count: u8,
     /// The reason why the local store rejected a record in the last comparison.
@@ -51,7 +51,7 @@ pub(super) struct Peer {
 impl Peer {
     /// Returns true if a successful comparison started at or after `since`.
     pub(super) fn is_compared_since(&self, since: Instant) -> bool {
-        self.begun_at.is_some_and(|at| at >= since)
+        self.started_at.is_some_and(|at| at >= since)
     }
 }
 
@@ -74,11 +74,11 @@ pub(super) struct Section {
 }
 
 impl Section {
-    /// Returns true if this node has every surviving acknowledged write. `is_behind` is true if
+    /// Returns true if this node has every surviving acknowledged write. `is_recovering` is true if
     /// this node is itself recovering.
-    pub(super) fn is_whole(&self, is_behind: bool) -> bool {
+    pub(super) fn is_whole(&self, is_recovering: bool) -> bool {
         let count = |merged| self.peers.iter().filter(|peer| peer.merged == merged).count();
-        let own = usize::from(self.is_present && !is_behind);
+        let own = usize::from(self.is_present && !is_recovering);
         let is_open = |peer: &Peer| peer.merged == Merged::No && !peer.is_gone;
         let has_old = !self.has_passed_over || count(Merged::Complete) > 0;
         own + count(Merged::Complete) >= self.needed || (has_old && !self.peers.iter().any(is_open))
@@ -86,10 +86,10 @@ impl Section {
 
     /// Returns true if this node has backfilled the section: it is complete and has merged from all
     /// departing replicas, which may be the only holders of writes at level `one`.
-    pub(super) fn is_filled(&self, is_behind: bool) -> bool {
+    pub(super) fn is_filled(&self, is_recovering: bool) -> bool {
         let goes = |peer: &&Peer| !self.next.contains(&peer.node) && !peer.is_gone;
         let is_heard = |peer: &Peer| peer.merged != Merged::No;
-        self.is_whole(is_behind) && self.peers.iter().filter(goes).all(is_heard)
+        self.is_whole(is_recovering) && self.peers.iter().filter(goes).all(is_heard)
     }
 
     /// Returns true if this node must backfill the section before its slots can migrate. That
@@ -115,7 +115,7 @@ impl Section {
     /// Returns the peers whose stores are not known to have lost data.
     pub(super) fn intact_peers(&self, view: &View) -> impl Iterator<Item = NodeId> {
         let present = self.peers.iter().filter(|peer| !peer.is_gone).map(|peer| peer.node);
-        present.filter(|node| !view.is_behind(*node))
+        present.filter(|node| !view.is_recovering(*node))
     }
 
     /// Repeats the comparisons if old records were ignored and no intact peer remains to provide
@@ -151,7 +151,7 @@ impl Section {
         self.has_passed_over = former_has_passed_over;
         if !is_same {
             for peer in &mut self.peers {
-                (peer.merged, peer.begun_at) = (Merged::No, None);
+                (peer.merged, peer.started_at) = (Merged::No, None);
             }
         }
     }
@@ -214,7 +214,7 @@ pub(super) fn sections(
                 merged: Merged::No,
                 is_gone: view.topology.gone.contains(&node.0),
                 compared_at: None,
-                begun_at: None,
+                started_at: None,
                 failed_count: 0,
                 refusal: None,
                 has_skipped: false,
@@ -290,13 +290,16 @@ mod tests {
             }
             section.is_whole(true)
         };
-        use Merged::{Behind, Complete, No};
+        use Merged::{Complete, Incomplete, No};
         // Each write is on three of five replicas. This node may be one of them, so at least two of
         // its four peers have the write, and any three peers include one of those.
         assert!(!of_five(&[Complete, Complete, No, No]));
         assert!(of_five(&[Complete, Complete, Complete, No]));
-        assert!(!of_five(&[Complete, Complete, Behind, No]));
-        assert!(of_five(&[Complete, Behind, Behind, Behind]), "there is nothing more to be had");
+        assert!(!of_five(&[Complete, Complete, Incomplete, No]));
+        assert!(
+            of_five(&[Complete, Incomplete, Incomplete, Incomplete]),
+            "there is nothing more to be had"
+        );
         let alone =
             sections(&view(1, 3, 1), &[ShardRange::WHOLE], Quorums::default(), 256, Instant::ZERO);
         assert!(alone.iter().all(|it| it.is_whole(true)), "there are no peers");

@@ -62,31 +62,34 @@ fn version(at: u64) -> Version {
 }
 
 /// Returns `count` keys spread over the token space.
-fn copies(count: u64) -> ReplicaData {
+fn replicas(count: u64) -> ReplicaData {
     let token = |at: u64| Token(at.wrapping_mul(0x9e37_79b9_7f4a_7c15));
     ReplicaData((0..count).map(|at| (token(at), version(100_000 + at))).collect())
 }
 
 /// Returns a replica's reply with at most `count` records.
 fn answer(
-    copies: &ReplicaData,
+    replicas: &ReplicaData,
     question: &ComparisonRequest,
     count: usize,
 ) -> rkyv::util::AlignedVec {
     let ComparisonRequest { stretch, newer_than, own } = question;
     match own {
         Own::Digest(digest) => {
-            ComparisonReplyWriter::digests(&compare(copies, *stretch, *newer_than, *digest))
+            ComparisonReplyWriter::digests(&compare(replicas, *stretch, *newer_than, *digest))
                 .finish(None)
         }
         Own::Versions(known) => {
-            let gone: Vec<_> =
-                known.iter().filter(|(token, _)| !copies.0.contains_key(token)).copied().collect();
+            let gone: Vec<_> = known
+                .iter()
+                .filter(|(token, _)| !replicas.0.contains_key(token))
+                .copied()
+                .collect();
             let mut writer = ComparisonReplyWriter::records(&gone);
             let is_new = |(token, version): &(&Token, &Version)| {
                 version.timestamp > *newer_than && !known.contains(&(**token, **version))
             };
-            let mut rest = copies.0.range(stretch.first..=stretch.last).filter(is_new);
+            let mut rest = replicas.0.range(stretch.first..=stretch.last).filter(is_new);
             for (token, version) in rest.by_ref().take(count) {
                 let key = token.0.to_be_bytes();
                 let (value, version) = ((*token != TOMBSTONE).then_some(&b"value"[..]), *version);
@@ -102,11 +105,11 @@ struct Cluster {
     topology: Topology,
     own: AntiEntropy,
     now: Now,
-    copies: BTreeMap<u16, ReplicaData>,
+    replicas: BTreeMap<u16, ReplicaData>,
     bytes: usize,
     /// Members whose replies report that they may be incomplete.
-    behind: Vec<u16>,
-    is_told_whole: bool,
+    recovering: Vec<u16>,
+    has_caught_up: bool,
     /// If set, the local replica rejects records as too new. The value is the node's clock problem,
     /// if any.
     refuses: Option<Option<Why>>,
@@ -116,31 +119,31 @@ struct Cluster {
 
 impl Cluster {
     /// Creates node 1 and its peers with these records.
-    fn new(topology: Topology, copies: &[ReplicaData], opened_at: Timestamp) -> Self {
-        Self::told(CONFIG, topology, copies, opened_at)
+    fn new(topology: Topology, replicas: &[ReplicaData], opened_at: Timestamp) -> Self {
+        Self::with_config(CONFIG, topology, replicas, opened_at)
     }
 
-    fn told(
+    fn with_config(
         config: Config,
         topology: Topology,
-        copies: &[ReplicaData],
+        replicas: &[ReplicaData],
         opened_at: Timestamp,
     ) -> Self {
         let own = AntiEntropy::new(config, vec![ShardRange::WHOLE], opened_at, 7);
-        let copies = (1..).zip(copies.iter().cloned()).collect();
+        let replicas = (1..).zip(replicas.iter().cloned()).collect();
         let wall = crate::time::WallTime::from_millis(2_000_000);
         let now = Now::new(Instant::ZERO + Duration::from_secs(1), wall);
-        let (behind, is_told_whole) = (Vec::new(), false);
+        let (recovering, has_caught_up) = (Vec::new(), false);
         let (bytes, filled) = (0, Vec::new());
         let mut cluster = Self {
             number: 1,
             topology,
             own,
             now,
-            copies,
+            replicas,
             bytes,
-            behind,
-            is_told_whole,
+            recovering,
+            has_caught_up,
             refuses: None,
             filled,
             settled: Vec::new(),
@@ -160,7 +163,7 @@ impl Cluster {
     /// Runs everything that is due now.
     fn run(&mut self) {
         loop {
-            self.own.advance(self.now, &self.copies[&self.number]);
+            self.own.advance(self.now, &self.replicas[&self.number]);
             let Some(output) = self.own.poll_output() else { return };
             let mut outputs: VecDeque<AntiEntropyOutput> = [output].into();
             while let Some(output) = self.own.poll_output() {
@@ -180,12 +183,12 @@ impl Cluster {
             AntiEntropyOutput::PeerRequest { to, ask, question, .. } => {
                 let mutation = mutation::access(&question).unwrap();
                 let question = ComparisonRequest::decode(&mutation).unwrap();
-                let answer = answer(&self.copies[&to.0], &question, 100);
+                let answer = answer(&self.replicas[&to.0], &question, 100);
                 self.bytes += mutation.value.unwrap().len() + answer.len();
-                let is_whole = !self.behind.contains(&to.0);
+                let is_whole = !self.recovering.contains(&to.0);
                 let reply = Reply::new(ask.request, ReplyKind::Compared { is_whole });
                 let answer = mutation::access(&answer).unwrap();
-                self.own.on_reply(self.now, &self.copies[&self.number], to, reply, Some(&answer));
+                self.own.on_reply(self.now, &self.replicas[&self.number], to, reply, Some(&answer));
             }
             AntiEntropyOutput::Merge { ask, .. } if self.refuses.is_some() => {
                 let kind = ReplyKind::Refused { epoch: 1, reason: Reason::Drift };
@@ -195,14 +198,14 @@ impl Cluster {
             AntiEntropyOutput::Merge { ask, record } => {
                 let record = mutation::access(&record).unwrap();
                 let token = Token(u64::from_be_bytes(record.key.try_into().unwrap()));
-                let own = self.copies.get_mut(&self.number).unwrap().0.entry(token).or_default();
+                let own = self.replicas.get_mut(&self.number).unwrap().0.entry(token).or_default();
                 *own = (*own).max(record.version);
                 let kind = ReplyKind::Written { replaced: false };
                 self.own.on_merged(self.now, Reply::new(ask.request, kind), None);
             }
-            AntiEntropyOutput::CaughtUp { .. } => self.is_told_whole = true,
+            AntiEntropyOutput::CaughtUp { .. } => self.has_caught_up = true,
             AntiEntropyOutput::Forget(token, version) => {
-                let removed = self.copies.get_mut(&self.number).unwrap().0.remove(&token);
+                let removed = self.replicas.get_mut(&self.number).unwrap().0.remove(&token);
                 assert_eq!(removed, Some(version));
             }
             AntiEntropyOutput::Filled(filled) => self.filled.extend(filled),
@@ -216,22 +219,22 @@ impl Cluster {
     }
 }
 
-fn behind(count: u16) -> Topology {
+fn recovering(count: u16) -> Topology {
     let back = crate::topology::Member { store: 99, ..member(1) };
     topology(count, 3).after(&Change::Join(back)).unwrap().unwrap()
 }
 
 #[test]
 fn empty_node_recovers_and_resync_is_cheap() {
-    let all = copies(20_000);
+    let all = replicas(20_000);
     let mut cluster = Cluster::new(
-        behind(3),
+        recovering(3),
         &[ReplicaData::default(), all.clone(), all.clone()],
         Timestamp::ZERO,
     );
     cluster.run();
-    assert_eq!(cluster.copies[&1], all);
-    assert!(cluster.is_told_whole);
+    assert_eq!(cluster.replicas[&1], all);
+    assert!(cluster.has_caught_up);
     let records = 20_000 * 40;
     assert!(cluster.bytes < records * 3 / 2, "{} bytes", cluster.bytes);
     assert_eq!(cluster.own.stats().records, 20_000, "what the second has is known by then");
@@ -245,7 +248,7 @@ fn empty_node_recovers_and_resync_is_cheap() {
 
 #[test]
 fn differences_are_found_wherever_they_are() {
-    let all = copies(50_000);
+    let all = replicas(50_000);
     let mut rotten = all.clone();
     let tokens: Vec<Token> = all.0.keys().copied().collect();
     for at in (0..tokens.len()).step_by(997) {
@@ -257,14 +260,14 @@ fn differences_are_found_wherever_they_are() {
     }
     let mut cluster = Cluster::new(topology(2, 3), &[rotten, all.clone()], Timestamp::ZERO);
     cluster.run();
-    assert_eq!(cluster.copies[&1], all);
+    assert_eq!(cluster.replicas[&1], all);
     assert_eq!(cluster.own.stats().records, 51);
 }
 
 /// A returning node first requests recent records, which are barely more than those it missed.
 #[test]
 fn returning_node_fetches_missed_writes() {
-    let mut all = copies(50_000);
+    let mut all = replicas(50_000);
     let stale = all.clone();
     let tokens: Vec<Token> = all.0.keys().copied().collect();
     let missed = 1_000;
@@ -274,7 +277,7 @@ fn returning_node_fetches_missed_writes() {
     let opened_at = version(1_400_000).timestamp;
     let mut cluster = Cluster::new(topology(2, 3), &[stale, all.clone()], opened_at);
     cluster.run();
-    assert_eq!(cluster.copies[&1], all);
+    assert_eq!(cluster.replicas[&1], all);
     assert_eq!(cluster.own.stats().records, missed as u64);
     let records = missed * 40;
     assert!(cluster.bytes < records * 2, "{} bytes for {records}", cluster.bytes);
@@ -282,7 +285,7 @@ fn returning_node_fetches_missed_writes() {
 
 #[test]
 fn returning_peer_is_compared_after_a_delay() {
-    let all = copies(1_000);
+    let all = replicas(1_000);
     let mut cluster = Cluster::new(topology(2, 3), &[all.clone(), all], Timestamp::ZERO);
     cluster.run();
     let compared = cluster.own.stats().compared;
@@ -290,54 +293,54 @@ fn returning_peer_is_compared_after_a_delay() {
     cluster.pass_time(Duration::from_secs(60));
     assert_eq!(cluster.own.stats().compared, compared, "it cannot be asked");
     let written = cluster.now.wall.as_millis();
-    cluster.copies.get_mut(&2).unwrap().0.insert(Token(77), version(written));
+    cluster.replicas.get_mut(&2).unwrap().0.insert(Token(77), version(written));
     cluster.view(&[]);
     cluster.run();
     assert_eq!(cluster.own.stats().compared, compared, "it is fed first");
     cluster.pass_time(RECONNECT_DELAY);
-    assert_eq!(cluster.copies[&1], cluster.copies[&2]);
+    assert_eq!(cluster.replicas[&1], cluster.replicas[&2]);
 }
 
 /// Two of three replicas acknowledged each write, and this node may have been one of them.
 #[test]
 fn recovering_node_merges_from_enough_peers() {
-    let all = copies(100);
+    let all = replicas(100);
     let three = [ReplicaData::default(), all.clone(), all];
-    let mut cluster = Cluster::new(behind(3), &three, Timestamp::ZERO);
+    let mut cluster = Cluster::new(recovering(3), &three, Timestamp::ZERO);
     cluster.view(&[3]);
     cluster.run();
-    assert_eq!(cluster.copies[&1], cluster.copies[&2]);
-    assert!(!cluster.is_told_whole && !cluster.own.is_whole(Token(5)));
+    assert_eq!(cluster.replicas[&1], cluster.replicas[&2]);
+    assert!(!cluster.has_caught_up && !cluster.own.is_whole(Token(5)));
     cluster.view(&[]);
     cluster.pass_time(RECONNECT_DELAY);
-    assert!(cluster.is_told_whole && cluster.own.is_whole(Token(5)));
+    assert!(cluster.has_caught_up && cluster.own.is_whole(Token(5)));
 }
 
 #[test]
 fn recovery_waits_for_enough_complete_peers() {
-    let (mut one, mut other) = (copies(100), copies(100));
+    let (mut one, mut other) = (replicas(100), replicas(100));
     one.0.insert(Token(5), version(7));
     other.0.insert(Token(6), version(8));
     let five = [ReplicaData::default(), one, other.clone(), other.clone(), other];
     let back = crate::topology::Member { store: 99, ..member(1) };
     let topology = topology(5, 5).after(&Change::Join(back)).unwrap().unwrap();
     let mut cluster = Cluster::new(topology, &five, Timestamp::ZERO);
-    cluster.behind = vec![2, 3];
+    cluster.recovering = vec![2, 3];
     cluster.view(&[4]);
     cluster.run();
-    assert!(!cluster.is_told_whole, "one that may know more has not been heard");
+    assert!(!cluster.has_caught_up, "one that may know more has not been heard");
     // The incomplete peers have recovered by now, and three complete peers are enough.
-    cluster.behind = vec![];
+    cluster.recovering = vec![];
     cluster.pass_time(REPORT_INTERVAL);
-    assert!(cluster.is_told_whole);
-    assert_eq!(cluster.copies[&1].0.len(), 102);
+    assert!(cluster.has_caught_up);
+    assert_eq!(cluster.replicas[&1].0.len(), 102);
 }
 
 #[test]
 fn unresponsive_peer_is_retried_later() {
     let mut cluster =
-        Cluster::new(topology(2, 3), &[ReplicaData::default(), copies(10)], Timestamp::ZERO);
-    cluster.own.advance(cluster.now, &cluster.copies[&1]);
+        Cluster::new(topology(2, 3), &[ReplicaData::default(), replicas(10)], Timestamp::ZERO);
+    cluster.own.advance(cluster.now, &cluster.replicas[&1]);
     assert!(matches!(cluster.own.poll_output(), Some(AntiEntropyOutput::PeerRequest { .. })));
     cluster.pass_time(CONFIG.request_timeout * 2 - REPORT_INTERVAL / 2);
     assert_eq!(cluster.own.poll_timeout(), Some(cluster.now.at + REPORT_INTERVAL / 2));
@@ -345,13 +348,13 @@ fn unresponsive_peer_is_retried_later() {
     cluster.pass_time(REPORT_INTERVAL / 2);
     assert_eq!(cluster.own.stats().failed, 1);
     cluster.pass_time(PAUSE);
-    assert_eq!(cluster.copies[&1], cluster.copies[&2]);
+    assert_eq!(cluster.replicas[&1], cluster.replicas[&2]);
 }
 
 #[test]
 fn round_is_early_only_when_needed() {
     for (has_tombstone, is_joined) in [(false, false), (true, false), (false, true)] {
-        let mut all = copies(10);
+        let mut all = replicas(10);
         all.0.extend(has_tombstone.then_some((TOMBSTONE, version(1))));
         let mut cluster = Cluster::new(topology(2, 3), &[all.clone(), all], Timestamp::ZERO);
         cluster.run();
@@ -370,7 +373,7 @@ fn round_is_early_only_when_needed() {
 /// Tombstones are purged after a garbage collection round.
 #[test]
 fn round_ends_when_all_replicas_were_compared() {
-    let all = copies(300);
+    let all = replicas(300);
     let mut cluster =
         Cluster::new(topology(3, 3), &[all.clone(), all.clone(), all], Timestamp::ZERO);
     cluster.view(&[3]);
@@ -382,9 +385,9 @@ fn round_ends_when_all_replicas_were_compared() {
     for _ in 0..2 {
         cluster.pass_time(CONFIG.interval);
     }
-    let begun_at = Timestamp::from_wall(crate::time::WallTime::from_millis(2_000_000));
+    let started_at = Timestamp::from_wall(crate::time::WallTime::from_millis(2_000_000));
     let (round, floor) = cluster.settled[0];
-    assert_eq!((round, floor < begun_at), (cluster.topology.collection.round, true));
+    assert_eq!((round, floor < started_at), (cluster.topology.collection.round, true));
 }
 
 /// Returns a topology in which all members have purged the tombstones up to `through`.
@@ -408,7 +411,7 @@ fn full_disk_skips_tombstones_and_rechecks() {
         let topology = collected(topology(count, count.try_into().unwrap()), version(100));
         let mut cluster = Cluster::new(topology, &all, Timestamp::ZERO);
         cluster.run();
-        (cluster.copies[&1].0.contains_key(&TOMBSTONE), cluster.own.stats().compared)
+        (cluster.replicas[&1].0.contains_key(&TOMBSTONE), cluster.own.stats().compared)
     };
     let (is_stored, compared) = run(3, false);
     assert!(!is_stored);
@@ -420,34 +423,34 @@ fn full_disk_skips_tombstones_and_rechecks() {
 /// its next start.
 #[test]
 fn lost_tombstone_revives_no_key() {
-    let all = copies(300);
+    let all = replicas(300);
     let mut damaged = all.clone();
     damaged.0.extend([(Token(5), version(7)), (Token(6), version(9))]);
     let topology = collected(topology(3, 3), version(8));
     let back = crate::topology::Member { store: 99, ..member(1) };
-    let behind = topology.after(&Change::Join(back)).unwrap().unwrap();
+    let recovering = topology.after(&Change::Join(back)).unwrap().unwrap();
     let three = [damaged.clone(), all.clone(), all.clone()];
-    let mut cluster = Cluster::new(behind, &three, Timestamp::ZERO);
+    let mut cluster = Cluster::new(recovering, &three, Timestamp::ZERO);
     cluster.run();
-    assert!(cluster.is_told_whole);
+    assert!(cluster.has_caught_up);
     assert!(
-        !cluster.copies[&1].0.contains_key(&Token(5)),
+        !cluster.replicas[&1].0.contains_key(&Token(5)),
         "the others had forgotten that it was deleted"
     );
-    assert!(cluster.copies[&1].0.contains_key(&Token(6)), "this may be known here only");
+    assert!(cluster.replicas[&1].0.contains_key(&Token(6)), "this may be known here only");
 
     // Meanwhile the complete peers do not fetch the record.
     let mut cluster = Cluster::new(topology, &[all.clone(), damaged, all], Timestamp::ZERO);
-    cluster.behind = vec![2];
+    cluster.recovering = vec![2];
     cluster.run();
-    assert!(!cluster.copies[&1].0.contains_key(&Token(5)));
-    assert!(cluster.copies[&1].0.contains_key(&Token(6)));
+    assert!(!cluster.replicas[&1].0.contains_key(&Token(5)));
+    assert!(cluster.replicas[&1].0.contains_key(&Token(6)));
 }
 
 /// A joining node backfills while a rolled-back store holds records that all others have deleted.
 #[test]
 fn old_records_need_a_source_knowing_deletions() {
-    let all = copies(300);
+    let all = replicas(300);
     let deleted: ReplicaData =
         ReplicaData(Slot::all().map(|slot| (slot.first(), version(7))).collect());
     let mut set_back = all.clone();
@@ -460,19 +463,19 @@ fn old_records_need_a_source_knowing_deletions() {
     let topology = topology.after(&Change::Join(member(4))).unwrap().unwrap();
     let four = [all.clone(), all, set_back, ReplicaData::default()];
     let mut cluster = Cluster::new(topology, &four, Timestamp::ZERO);
-    cluster.behind = vec![3];
+    cluster.recovering = vec![3];
     cluster.number = 4;
     cluster.own = AntiEntropy::new(CONFIG, vec![ShardRange::WHOLE], Timestamp::ZERO, 7);
     cluster.view(&[]);
     cluster.pass_time(RECONNECT_DELAY * 3);
     let deleted_count =
-        |cluster: &Cluster| cluster.copies[&4].0.values().filter(|it| **it == version(7)).count();
+        |cluster: &Cluster| cluster.replicas[&4].0.values().filter(|it| **it == version(7)).count();
     assert!(!cluster.filled.is_empty());
     assert_eq!(deleted_count(&cluster), 0, "two others know that it was deleted");
 
     // The other nodes also lose their stores, so any remaining record may be the last one.
     cluster.topology = lost(&lost(&cluster.topology, 1), 2);
-    cluster.behind = vec![1, 2, 3];
+    cluster.recovering = vec![1, 2, 3];
     cluster.view(&[]);
     cluster.pass_time(RECONNECT_DELAY * 3);
     assert!(deleted_count(&cluster) > 1_000);
@@ -483,17 +486,17 @@ fn old_records_need_a_source_knowing_deletions() {
 fn fetching_keeps_its_rate_limit() {
     let rate = 100_000;
     let config = Config { rate: Some(rate), ..CONFIG };
-    let all = copies(20_000);
+    let all = replicas(20_000);
     let all = [ReplicaData::default(), all.clone(), all];
-    let mut cluster = Cluster::told(config, behind(3), &all, Timestamp::ZERO);
+    let mut cluster = Cluster::with_config(config, recovering(3), &all, Timestamp::ZERO);
     let started = cluster.now.at;
     cluster.run();
-    while !cluster.is_told_whole {
+    while !cluster.has_caught_up {
         let took = cluster.now.at.saturating_since(started);
         assert!(took < Duration::from_secs(60), "it ends");
         cluster.pass_time(Duration::from_millis(50));
     }
-    assert_eq!(cluster.copies[&1], all[1]);
+    assert_eq!(cluster.replicas[&1], all[1]);
     let took = cluster.now.at.saturating_since(started).as_secs();
     let least = cluster.own.stats().record_bytes / rate;
     assert!(least >= 5 && took >= least - 1, "{took} s for what takes {least} s");
@@ -504,7 +507,7 @@ fn fetching_keeps_its_rate_limit() {
 /// compared for another reason.
 #[test]
 fn next_replica_takes_over_stalled_backfill() {
-    let all = copies(1_000);
+    let all = replicas(1_000);
     let four = [all.clone(), all.clone(), all.clone(), all];
     let mut cluster = Cluster::new(topology(4, 4), &four, Timestamp::ZERO);
     cluster.number = 3;
@@ -535,14 +538,14 @@ fn next_replica_takes_over_stalled_backfill() {
 #[test]
 fn lagging_clock_does_not_fake_catching_up() {
     for clock_error in [None, Some(Why::ClockBehind), Some(Why::VersionsAhead)] {
-        let all = copies(100);
+        let all = replicas(100);
         let three = [ReplicaData::default(), all.clone(), all];
-        let mut cluster = Cluster::new(behind(3), &three, Timestamp::ZERO);
+        let mut cluster = Cluster::new(recovering(3), &three, Timestamp::ZERO);
         cluster.refuses = Some(clock_error);
         for _ in 0..10 {
             cluster.pass_time(RECONNECT_DELAY);
         }
-        assert_eq!(cluster.is_told_whole, clock_error.is_none());
+        assert_eq!(cluster.has_caught_up, clock_error.is_none());
     }
 }
 
@@ -550,7 +553,7 @@ fn lagging_clock_does_not_fake_catching_up() {
 #[test]
 fn versions_ahead_stop_no_routine_comparison() {
     for (why, does_end) in [(Why::VersionsAhead, true), (Why::ClockBehind, false)] {
-        let all = copies(100);
+        let all = replicas(100);
         let three = [ReplicaData::default(), all.clone(), all];
         let mut cluster = Cluster::new(topology(3, 3), &three, Timestamp::ZERO);
         cluster.refuses = Some(Some(why));
@@ -564,7 +567,7 @@ fn versions_ahead_stop_no_routine_comparison() {
 /// Splitting into ranges of few versions would cost a scan on both nodes per range.
 #[test]
 fn caught_up_records_split_no_missing_range() {
-    let own = copies(1_000);
+    let own = replicas(1_000);
     let stretch = Stretch { first: Token::MIN, last: Token(u64::MAX) };
     let first_question = |newer_than| {
         let mut pass =
@@ -581,13 +584,13 @@ fn caught_up_records_split_no_missing_range() {
 #[test]
 fn damaged_store_prefers_peers_that_lost_nothing() {
     for (count, is_taken) in [(3, false), (2, true)] {
-        let mut all = vec![copies(300); usize::from(count)];
+        let mut all = vec![replicas(300); usize::from(count)];
         all[0].0.insert(DAMAGE, version(9));
         all[1].0.insert(Token(5), version(7));
         let topology = collected(topology(count.into(), count), version(8));
         let mut cluster = Cluster::new(topology, &all, Timestamp::ZERO);
-        cluster.behind = vec![2];
+        cluster.recovering = vec![2];
         cluster.run();
-        assert_eq!(cluster.copies[&1].0.contains_key(&Token(5)), is_taken, "{count} replicas");
+        assert_eq!(cluster.replicas[&1].0.contains_key(&Token(5)), is_taken, "{count} replicas");
     }
 }

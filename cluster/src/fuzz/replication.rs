@@ -12,7 +12,7 @@ use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
 use crate::quorum::{
     Applied, Archive, Computed, Config, Context, Coordinator, CoordinatorOutput, Level, LogSlice,
-    OpId, Quorums, Records, Replica, ReplicaState, Unready, View, Work,
+    OpId, OperationKind, Quorums, Records, Replica, ReplicaState, Unready, View,
 };
 use crate::time::{Instant, Now, WallTime};
 use crate::token::{Slot, Token};
@@ -173,7 +173,7 @@ impl Records for Store {
     }
 }
 
-fn whatever_a_replica_is_asked(source: &mut Source<'_>) {
+fn run_arbitrary_requests(source: &mut Source<'_>) {
     let wall = WallTime::from_millis(1_700_000_000_000);
     let mut clock = HybridClock::new(NodeId(1), Timestamp::ZERO, CONFIG.drift_max);
     let (promised, floor) = (version(source, wall), Version::ZERO);
@@ -296,9 +296,9 @@ impl Rig {
         let (key, level) = (source.pick(&KEYS), source.pick(&levels));
         let value = source.flag().then_some(&b"some value"[..]);
         let work = match source.below(3) {
-            0 => Work::Read,
-            1 => Work::Write(Draft::new(key, value, None)),
-            _ => Work::Change,
+            0 => OperationKind::Read,
+            1 => OperationKind::Write(Draft::new(key, value, None)),
+            _ => OperationKind::Change,
         };
         let token = Slot::of(key).first();
         // A new operation may request a computation immediately.
@@ -382,8 +382,8 @@ impl Rig {
 }
 
 #[test]
-fn fuzz_whatever_a_replica_is_asked_it_answers() {
-    super::run!(2_000, 1_500, whatever_a_replica_is_asked);
+fn fuzz_replica_answers_arbitrary_requests() {
+    super::run!(2_000, 1_500, run_arbitrary_requests);
 }
 
 #[test]

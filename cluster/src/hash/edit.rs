@@ -299,16 +299,16 @@ impl Splice<'_> {
     #[inline]
     pub fn apply(&self, bytes: &mut [u8]) {
         let (count, new_count, is_wide) = (self.count, self.new_count(), self.is_wide);
-        let (entries_at, behind) =
+        let (entries_at, suffix_at) =
             (self.time_at(count, count), self.index + usize::from(self.is_present));
         let later = self.index + usize::from(self.millis.is_some());
         let mut entry_at = self.time_at(new_count, new_count) + self.old.start;
         // Three regions move: the later ends with the earlier expiries, the later expiries with the
         // earlier entries, and the later entries.
         let mut moves = [
-            (self.end_at(behind)..self.time_at(count, self.index), self.end_at(later)),
+            (self.end_at(suffix_at)..self.time_at(count, self.index), self.end_at(later)),
             (
-                self.time_at(count, behind)..entries_at + self.old.start,
+                self.time_at(count, suffix_at)..entries_at + self.old.start,
                 self.time_at(new_count, later),
             ),
             (entries_at + self.old.end..entries_at + self.entry_bytes, entry_at + self.new_len),

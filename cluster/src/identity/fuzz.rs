@@ -36,7 +36,7 @@ fn hello(source: &mut Source<'_>, number: u8) -> Hello {
 
 /// Runs several concurrent handshakes whose messages may be misrouted, delayed, duplicated or
 /// corrupted.
-fn whoever_shakes_hands(source: &mut Source<'_>) {
+fn run_handshakes(source: &mut Source<'_>) {
     let kinds = [source.below(3), source.below(3)];
     let (mut ends, mut messages) = (Vec::new(), vec![Vec::new()]);
     for at in 0..4_u8 {
@@ -60,7 +60,7 @@ fn whoever_shakes_hands(source: &mut Source<'_>) {
         source.damage(&mut message);
         let at = source.below(ends.len());
         let (local, end) = &mut ends[at];
-        let said = match end.on_message(local, &message) {
+        let response = match end.on_message(local, &message) {
             Ok(Step::Send(bytes)) => Some(bytes),
             Ok(Step::Finished { send, peer }) => {
                 let is_trusted = peer.key != identity(4).public() || !local.security.is_signing();
@@ -70,53 +70,53 @@ fn whoever_shakes_hands(source: &mut Source<'_>) {
             }
             Err(refusal) => refusal.encode(),
         };
-        messages.extend(said.filter(|it| it.len() <= MESSAGE_BYTES_MAX));
+        messages.extend(response.filter(|it| it.len() <= MESSAGE_BYTES_MAX));
         messages.drain(..messages.len().saturating_sub(12));
     }
 }
 
 /// Delivers datagrams from a few senders, one of them untrusted, in any order and at any time.
-fn whoever_sends_datagrams(source: &mut Source<'_>) {
+fn deliver_datagrams(source: &mut Source<'_>) {
     let kind = source.below(3);
     let receiver = local(1, kind);
     let mut receiving = DatagramSeal::new(1_000);
     let mut senders: Vec<(Local, DatagramSeal)> =
         (2..=4).map(|it| (local(it, kind), DatagramSeal::new(1_000))).collect();
     let mut wall = WallTime::from_millis(1_700_000_000_000);
-    let (mut caught, mut taken) = (Vec::new(), Vec::<(Sender, Vec<u8>)>::new());
+    let (mut captured, mut accepted) = (Vec::new(), Vec::<(Sender, Vec<u8>)>::new());
     while !source.is_empty() {
         wall = if source.is_rare(32) {
             WallTime::from_millis(source.number())
         } else {
             wall + source.pause()
         };
-        if source.is_rare(3) || caught.is_empty() {
+        if source.is_rare(3) || captured.is_empty() {
             let (local, seal) = &mut senders[source.below(3)];
             // Each datagram has a distinct payload.
-            let payload = [&caught.len().to_le_bytes()[..], &source.bytes(4)].concat();
-            caught.push(seal.seal(local, wall, &payload));
+            let payload = [&captured.len().to_le_bytes()[..], &source.bytes(4)].concat();
+            captured.push(seal.seal(local, wall, &payload));
         }
-        let mut bytes = source.pick(&caught);
+        let mut bytes = source.pick(&captured);
         source.damage(&mut bytes);
         let arrival = Arrival { wall, from: ([10, 0, 0, 1], 7_000).into() };
         if let Ok((sender, _)) = receiving.open(&receiver, arrival, &bytes) {
             let is_trusted = sender != Sender::Proven(identity(4).id());
             assert!(is_trusted, "the peer is not trusted");
-            let is_first = !taken.contains(&(sender, bytes.clone()));
+            let is_first = !accepted.contains(&(sender, bytes.clone()));
             assert!(is_first || kind == 0, "a datagram is taken once");
-            taken.push((sender, bytes));
+            accepted.push((sender, bytes));
         }
     }
 }
 
 #[test]
 fn fuzz_handshake_admits_no_untrusted_peer() {
-    fuzz::run!(150, 200, whoever_shakes_hands);
+    fuzz::run!(150, 200, run_handshakes);
 }
 
 #[test]
 fn fuzz_datagrams_are_trusted_and_taken_once() {
-    fuzz::run!(150, 200, whoever_sends_datagrams);
+    fuzz::run!(150, 200, deliver_datagrams);
 }
 
 #[test]

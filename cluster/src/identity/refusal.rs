@@ -214,7 +214,7 @@ mod tests {
     #[test]
     fn peer_decodes_the_reason() {
         let key = PublicKey([1; 32]);
-        let told = [
+        let cases = [
             (Refusal::Version { version: 9 }, Reason::Version { version: VERSION }),
             (Refusal::OtherCluster { name: "red".to_owned() }, Reason::OtherCluster),
             (Refusal::OtherClusterId { cluster_id: 1 }, Reason::OtherClusterId),
@@ -229,7 +229,7 @@ mod tests {
             (Refusal::Malformed, Reason::Malformed),
             (Refusal::Revoked, Reason::Revoked),
         ];
-        for (refusal, reason) in told {
+        for (refusal, reason) in cases {
             let bytes = refusal.encode().unwrap();
             assert_eq!(bytes.len(), 8);
             assert_eq!(Refusal::decode(&bytes), Some(reason), "{refusal}");

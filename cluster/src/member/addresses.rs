@@ -43,19 +43,19 @@ impl AddressBook {
     fn install(
         &mut self,
         before: &Topology,
-        agreed: &Topology,
+        committed: &Topology,
         is_live: impl Fn(MemberId) -> bool,
     ) {
         let place = |it: &topology::Member| (it.address, it.clients.clone());
-        let is_as_before = |id| before.member(id).map(place) == agreed.member(id).map(place);
-        let is_lost = |id| agreed.member(id).is_some_and(|it| is_nowhere(it.address));
+        let is_as_before = |id| before.member(id).map(place) == committed.member(id).map(place);
+        let is_lost = |id| committed.member(id).is_some_and(|it| is_nowhere(it.address));
         self.clients.retain(|id, _| is_as_before(*id));
         self.processes.retain(|id, _| is_live(*id) || is_as_before(*id) || is_lost(*id));
     }
 
     /// Returns the topology with the members' current addresses, as far as this node knows them.
-    fn apply(&self, agreed: &Topology, own: &topology::Member) -> Topology {
-        let mut present = agreed.clone();
+    fn apply(&self, committed: &Topology, own: &topology::Member) -> Topology {
+        let mut present = committed.clone();
         for member in &mut present.members {
             if let Some((_, address)) = self.processes.get(&member.id()) {
                 member.address = *address;
@@ -87,7 +87,7 @@ impl Member {
 
     /// Forgets the address of a node unless it is a member.
     pub(super) fn forget_address(&mut self, id: MemberId) {
-        if self.agreed.as_ref().is_none_or(|agreed| agreed.member(id).is_none()) {
+        if self.committed.as_ref().is_none_or(|committed| committed.member(id).is_none()) {
             self.addresses.processes.remove(&id);
         }
     }
@@ -95,9 +95,10 @@ impl Member {
     /// Records the client address from a member's request to update its description.
     pub(super) fn record_description(&mut self, now: Now, member: &topology::Member) {
         let (Some(state), id) = (&self.state, member.id()) else { return };
-        let is_news = state.topology.member(id).is_some_and(|it| it.clients != member.clients);
+        let has_changed = state.topology.member(id).is_some_and(|it| it.clients != member.clients);
         let process = self.addresses.processes.get(&id).copied();
-        if let Some(process) = process.filter(|(_, address)| is_news && *address == member.address)
+        if let Some(process) =
+            process.filter(|(_, address)| has_changed && *address == member.address)
         {
             self.addresses.clients.insert(id, (process, member.clients.clone()));
             self.publish_addresses(now);
@@ -105,12 +106,12 @@ impl Member {
     }
 
     /// Installs a chosen topology and returns it with the current addresses applied.
-    pub(super) fn place_members(&mut self, agreed: Topology) -> Arc<Topology> {
-        if let Some(before) = &self.agreed {
+    pub(super) fn place_members(&mut self, committed: Topology) -> Arc<Topology> {
+        if let Some(before) = &self.committed {
             let is_live = |id| self.swim.member(id).is_some_and(|it| it.state.is_live());
-            self.addresses.install(before, &agreed, is_live);
+            self.addresses.install(before, &committed, is_live);
         }
-        self.agreed = Some(Arc::new(agreed));
+        self.committed = Some(Arc::new(committed));
         self.present_topology().expect("the topology is set")
     }
 
@@ -132,7 +133,7 @@ impl Member {
     pub(super) fn others(&self) -> Vec<SocketAddr> {
         let own = self.consensus.own();
         let present = self.state.as_ref().map(|state| &state.topology);
-        let members = present.into_iter().chain(&self.agreed).flat_map(|it| &it.members);
+        let members = present.into_iter().chain(&self.committed).flat_map(|it| &it.members);
         let members = members.map(|member| member.address);
         let mut others: Vec<SocketAddr> = members.chain(own.seeds.iter().copied()).collect();
         others.sort_unstable();
@@ -143,19 +144,20 @@ impl Member {
 
     fn present_topology(&mut self) -> Option<Arc<Topology>> {
         let others = self.addresses.processes.iter().map(|(id, (_, address))| (*id, *address));
-        let Some(agreed) = &self.agreed else {
+        let Some(committed) = &self.committed else {
             // Any of these nodes may be able to provide the first topology.
             self.consensus.set_moved(others.collect());
             return None;
         };
-        let present = self.addresses.apply(agreed, &self.consensus.own().member);
-        let pairs = agreed.members.iter().zip(&present.members);
-        let moved = pairs.filter(|(agreed, present)| agreed.address != present.address);
+        let present = self.addresses.apply(committed, &self.consensus.own().member);
+        let pairs = committed.members.iter().zip(&present.members);
+        let moved = pairs.filter(|(committed, present)| committed.address != present.address);
         let moved = moved.map(|(_, present)| (present.id(), present.address));
         // A joining node votes on its own admission and may change its address meanwhile.
-        let newcomers = others.filter(|(id, _)| agreed.member(*id).is_none());
+        let newcomers = others.filter(|(id, _)| committed.member(*id).is_none());
         let moved = moved.chain(newcomers).collect();
-        let topology = if present == **agreed { Arc::clone(agreed) } else { Arc::new(present) };
+        let topology =
+            if present == **committed { Arc::clone(committed) } else { Arc::new(present) };
         self.consensus.set_moved(moved);
         Some(topology)
     }

@@ -109,7 +109,7 @@ impl Rig {
 }
 
 #[test]
-fn fuzz_whatever_comes_the_composed_membership_goes_on() {
+fn fuzz_member_survives_arbitrary_input() {
     fuzz::run!(1_500, 1_500, |source| {
         let mut rig = Rig::new(source);
         while !source.is_empty() {

@@ -189,12 +189,12 @@ pub struct Member {
     swim: Swim,
     consensus: Consensus,
     /// The latest installed topology, exactly as it was chosen.
-    agreed: Option<Arc<Topology>>,
+    committed: Option<Arc<Topology>>,
     addresses: AddressBook,
     /// The most recently built state. Its output may still be held for the disk.
     state: Option<ClusterState>,
     /// The most recent state that the driver has polled.
-    told: Option<ClusterState>,
+    published: Option<ClusterState>,
     /// Pending updates from consensus to the failure detector.
     new_epoch: Option<u64>,
     new_members: Option<Vec<SocketAddr>>,
@@ -247,10 +247,10 @@ impl Member {
             swim_due: swim.poll_timeout(),
             swim,
             consensus,
-            agreed: None,
+            committed: None,
             addresses: AddressBook::default(),
             state: None,
-            told: None,
+            published: None,
             new_epoch: None,
             to_own: VecDeque::new(),
             gone: BTreeSet::new(),
@@ -389,7 +389,7 @@ impl Member {
     pub fn poll_output(&mut self) -> Option<MemberOutput> {
         let output = self.outputs.pop_front();
         if let Some(MemberOutput::State(state)) = &output {
-            self.told = Some(state.clone());
+            self.published = Some(state.clone());
         }
         output
     }
@@ -408,7 +408,7 @@ impl Member {
     /// absent from it can safely be discarded.
     #[must_use]
     pub const fn state(&self) -> Option<&ClusterState> {
-        self.told.as_ref()
+        self.published.as_ref()
     }
 
     /// Returns this node's failure detector.
@@ -494,7 +494,7 @@ impl Member {
             self.drain_swim(now);
             self.drain_consensus(now);
             if let Some(epoch) = self.new_epoch.take() {
-                let member_count = self.agreed.as_ref().map_or(0, |it| it.members.len());
+                let member_count = self.committed.as_ref().map_or(0, |it| it.members.len());
                 self.send_to_swim(now, swim::Input::Topology { epoch, member_count });
             } else if let Some(members) = self.new_members.take() {
                 self.send_to_swim(now, swim::Input::Join(&members));
@@ -609,7 +609,7 @@ impl Member {
         }
         let placement = Arc::new(Placement::new(&topology));
         let topology = self.place_members(topology);
-        self.outputs.extend(self.agreed.clone().map(MemberOutput::Installed));
+        self.outputs.extend(self.committed.clone().map(MemberOutput::Installed));
         self.publish_state(now, topology, placement);
         self.new_members = Some(self.others());
         if self.state.as_ref().is_some_and(|state| state.replica_state == ReplicaState::Empty) {
@@ -668,13 +668,13 @@ impl Member {
     fn replica_state(&self, topology: &Topology) -> ReplicaState {
         let own = &self.consensus.own().member;
         let has_lost_data = |member: &topology::Member| member.store != own.store;
-        let is_behind = |member: &topology::Member| topology.behind.contains(&member.node);
+        let is_recovering = |member: &topology::Member| topology.recovering.contains(&member.node);
         if topology.member(own.id()).is_some_and(has_lost_data) {
             ReplicaState::Empty
         } else if self.consensus.is_frozen() {
             ReplicaState::Frozen
-        } else if topology.member(own.id()).is_some_and(is_behind) {
-            ReplicaState::Behind
+        } else if topology.member(own.id()).is_some_and(is_recovering) {
+            ReplicaState::Recovering
         } else {
             ReplicaState::Serving
         }
@@ -683,12 +683,12 @@ impl Member {
     fn assert_invariants(&self) {
         assert!(self.to_own.is_empty() && self.new_epoch.is_none() && self.new_members.is_none());
         let installed = self.consensus.current().map(|it| it.epoch);
-        let told = self.state.as_ref().map(|it| it.topology.epoch);
-        assert_eq!(installed, told, "the cores have the installed topology");
+        let published = self.state.as_ref().map(|it| it.topology.epoch);
+        assert_eq!(installed, published, "the cores have the installed topology");
         let replica_state =
             self.state.as_ref().map(|it| (it.replica_state, self.replica_state(&it.topology)));
         assert!(
-            replica_state.is_none_or(|(told, is)| told == is),
+            replica_state.is_none_or(|(published, is)| published == is),
             "the cores have the node's replica state"
         );
     }

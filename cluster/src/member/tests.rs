@@ -34,7 +34,7 @@ struct Node {
     member: Member,
     kept: Option<Vec<u8>>,
     /// The reported replica states, with `None` for each survey.
-    told: Vec<Option<ReplicaState>>,
+    observed: Vec<Option<ReplicaState>>,
     vias: BTreeMap<ReplyTo, SocketAddr>,
 }
 
@@ -99,7 +99,7 @@ impl Net {
         let consensus = Consensus::new(own, kept.as_deref(), id.0, u64::from(number), at).unwrap();
         let config = Config { evict_after: self.evict_after };
         let member = Member::new(self.now(), swim, consensus, config);
-        let node = Node { member, kept, told: Vec::new(), vias: BTreeMap::new() };
+        let node = Node { member, kept, observed: Vec::new(), vias: BTreeMap::new() };
         self.nodes.insert(address, node);
         self.drain(address);
     }
@@ -144,13 +144,13 @@ impl Net {
                     continue;
                 }
                 MemberOutput::State(state) => {
-                    node.told.push(Some(state.replica_state));
+                    node.observed.push(Some(state.replica_state));
                     continue;
                 }
                 MemberOutput::Survey(reply_to) => {
                     // A node that surveys itself is not a member.
                     if reply_to != ReplyTo::OWN_SURVEY {
-                        node.told.push(None);
+                        node.observed.push(None);
                     }
                     surveys.push(reply_to);
                     continue;
@@ -261,10 +261,13 @@ fn survey_freezes_writes_until_the_decision() {
     net.handle(address(2), Input::ChangeRequest(Tag(1), Change::Clear(1, 2)));
     net.run(Duration::from_secs(2));
     assert!(net.state(1).topology.cleared() > crate::Version::ZERO);
-    let told = &net.nodes[&address(1)].told;
-    assert!(told.contains(&None), "it was surveyed for the flush");
-    for (at, _) in told.iter().enumerate().filter(|(_, told)| told.is_none()) {
-        assert_eq!(told[..at].iter().rfind(|it| it.is_some()), Some(&Some(ReplicaState::Frozen)));
+    let observed = &net.nodes[&address(1)].observed;
+    assert!(observed.contains(&None), "it was surveyed for the flush");
+    for (at, _) in observed.iter().enumerate().filter(|(_, observed)| observed.is_none()) {
+        assert_eq!(
+            observed[..at].iter().rfind(|it| it.is_some()),
+            Some(&Some(ReplicaState::Frozen))
+        );
     }
 }
 
@@ -307,11 +310,11 @@ fn lost_store_is_reported_until_readmission() {
     let kept = net.nodes.remove(&address(3)).unwrap().kept;
     net.start(3, 2, kept);
     assert_eq!(net.state(3).replica_state, ReplicaState::Empty);
-    assert_eq!(net.nodes[&address(3)].told, [Some(ReplicaState::Empty)]);
+    assert_eq!(net.nodes[&address(3)].observed, [Some(ReplicaState::Empty)]);
     net.run(Duration::from_secs(20));
-    assert_eq!(net.state(3).replica_state, ReplicaState::Behind);
+    assert_eq!(net.state(3).replica_state, ReplicaState::Recovering);
     for (core, replica_state) in
-        [(1, ReplicaState::Behind), (1, ReplicaState::Behind), (0, ReplicaState::Serving)]
+        [(1, ReplicaState::Recovering), (1, ReplicaState::Recovering), (0, ReplicaState::Serving)]
     {
         net.handle(address(3), Input::CaughtUp { core, core_count: 2 });
         net.run(Duration::from_secs(2));
@@ -391,9 +394,9 @@ fn dialled_node_forms_no_second_cluster() {
     net.handle(address(1), Input::Heard(address(2), Epoch(3)));
     assert!(!net.nodes[&address(1)].member.is_listening());
     net.run(Duration::from_secs(10));
-    let told = &net.nodes[&address(1)].member;
-    assert_eq!(told.state().map(|state| state.own), Some(None));
-    assert_eq!(told.refusal(), Some(Refusal::AddressTaken));
+    let observed = &net.nodes[&address(1)].member;
+    assert_eq!(observed.state().map(|state| state.own), Some(None));
+    assert_eq!(observed.refusal(), Some(Refusal::AddressTaken));
 }
 
 /// With a slow disk, no dependent output is sent before the write completes, and probes continue.
@@ -584,9 +587,9 @@ fn members_find_each_other_wherever_they_restart() {
         net.run(Duration::from_secs(8));
         for at in &places {
             let consensus = &net.nodes[at].member.consensus;
-            let agreed = &consensus.current().unwrap().members;
-            let agreed: Vec<_> = agreed.iter().map(|it| it.address).collect();
-            assert_eq!(agreed, places, "the topology follows");
+            let committed = &consensus.current().unwrap().members;
+            let committed: Vec<_> = committed.iter().map(|it| it.address).collect();
+            assert_eq!(committed, places, "the topology follows");
             assert!(!consensus.must_join());
         }
     }

@@ -276,7 +276,11 @@ mod tests {
         catch_up.missed(OTHER, 6);
         assert_eq!(catch_up.due(Instant::ZERO, |peer| peer == OTHER), Some((OTHER, 6)));
         assert_eq!(catch_up.due(Instant::ZERO, |_| false), None);
-        assert_eq!(catch_up.resume_at(|_| false), None, "the return of the peer is a separate event");
+        assert_eq!(
+            catch_up.resume_at(|_| false),
+            None,
+            "the return of the peer is a separate event"
+        );
         assert_eq!(catch_up.resume_at(|peer| peer == OTHER), Some(Instant::ZERO));
     }
 

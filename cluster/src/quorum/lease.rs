@@ -125,7 +125,8 @@ impl Grants {
         let Some(term) = self.term else { return Ok(()) };
         match kind {
             PeerRequestKind::ReadForLease => {
-                let is_taken = self.running(now, token).is_some_and(|(holder, _)| holder != from);
+                let is_taken =
+                    self.active_lease(now, token).is_some_and(|(holder, _)| holder != from);
                 if is_taken || !may_hold(view, from, token) {
                     // A plain reply could name the requester's earlier lease, which it would
                     // mistake for a new one.
@@ -147,7 +148,7 @@ impl Grants {
     #[must_use]
     #[inline]
     pub fn lease_for(&self, now: Instant, token: Token, kind: ReplyKind) -> Option<Lease> {
-        let (holder, until) = self.running(now, token)?;
+        let (holder, until) = self.active_lease(now, token)?;
         let counts = matches!(
             kind,
             ReplyKind::Written { .. }
@@ -162,7 +163,7 @@ impl Grants {
 
     /// Returns the holder and the expiry of the active lease on the token's slot.
     #[inline]
-    fn running(&self, now: Instant, token: Token) -> Option<(NodeId, Instant)> {
+    fn active_lease(&self, now: Instant, token: Token) -> Option<(NodeId, Instant)> {
         if now >= self.last_end {
             return None;
         }
@@ -208,7 +209,7 @@ impl Holdings {
     }
 
     /// Removes a few expired leases. Returns true if there is capacity for another one.
-    pub(super) fn make_room(&mut self, now: Instant) -> bool {
+    pub(super) fn reclaim_expired(&mut self, now: Instant) -> bool {
         // Remove more than one per call, so that the table shrinks when fewer keys are read.
         for _ in 0..4 {
             let Some((until, token, bytes)) = self.ends.front().copied() else { break };
@@ -249,17 +250,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn held_leases_are_bounded_and_give_back_room() {
+    fn held_leases_are_bounded_and_release_memory() {
         const TERM: Duration = Duration::from_millis(500);
         let (mut holdings, key) = (Holdings::default(), Rc::<[u8]>::from([7; 1_000]));
         let sent = Now::new(Instant::ZERO, WallTime::EPOCH);
         let mut count = 0;
-        while holdings.make_room(sent.at) {
+        while holdings.reclaim_expired(sent.at) {
             assert!(count * key.len() < HELD_BYTES_MAX, "{count} leases are held");
             holdings.hold((Token(count as u64), Rc::clone(&key)), 1, Version::ZERO, sent, TERM);
             count += 1;
         }
-        assert!((0..count).all(|_| holdings.make_room(sent.at + TERM)));
+        assert!((0..count).all(|_| holdings.reclaim_expired(sent.at + TERM)));
         assert_eq!((holdings.bytes, holdings.by_token.len()), (0, 0));
     }
 }

@@ -52,7 +52,7 @@ pub use crate::mutation::Archive;
 pub use self::catch_up::Missed;
 pub use self::coordinator::{Config, Coordinator, CoordinatorOutput, LogSlice, Stats, op_of};
 pub use self::lease::Grants;
-pub use self::op::{ClientId, Computed, Level, OpId, Outcome, Why, Work};
+pub use self::op::{ClientId, Computed, Level, OpId, OperationKind, Outcome, Why};
 pub use self::replica::{
     Applied, Busy, Context, Hold, PROMISE_BOUND_MARGIN, PROMISE_COUNT_MAX, Records, Replica,
     ReplicaState, Response, Unready, comparable,

@@ -40,7 +40,7 @@ pub enum Level {
 
 /// The kind of an operation.
 #[derive(Clone, Debug)]
-pub enum Work {
+pub enum OperationKind {
     /// Read the record of the key.
     Read,
     /// Write this value unconditionally.
@@ -132,7 +132,7 @@ const fn describe(reason: Reason) -> &'static str {
     match reason {
         Reason::Epoch | Reason::Frozen | Reason::NotMine => "the topology is being changed",
         Reason::Empty => "the replicas have lost their data",
-        Reason::Behind => "the replicas are recovering and may be missing acknowledged writes",
+        Reason::Recovering => "the replicas are recovering and may be missing acknowledged writes",
         Reason::Drift => "this node's clock is too far ahead",
         Reason::DiskFull => "the disk of the replicas is full",
         Reason::OutOfMemory => "the memory of the replicas is full",
@@ -254,7 +254,7 @@ impl Targets {
     }
 
     /// Returns true if a replica may have applied the operation or still may.
-    pub(super) fn may_be_done(&self) -> bool {
+    pub(super) fn may_be_applied(&self) -> bool {
         self.count(|it| matches!(it, Status::Yes | Status::Asked | Status::Lost)) > 0
     }
 
@@ -307,8 +307,8 @@ pub(super) struct Rank {
 
 /// Returns the newest record that the replicas returned. Among equal records, only the first was
 /// retained in full.
-pub(super) fn newest(told: &[ReplicaCopy]) -> Option<&ReplicaCopy> {
-    told.iter().rev().max_by_key(|it| (it.rank, it.record.is_some()))
+pub(super) fn newest(reported: &[ReplicaCopy]) -> Option<&ReplicaCopy> {
+    reported.iter().rev().max_by_key(|it| (it.rank, it.record.is_some()))
 }
 
 #[cfg(test)]
@@ -343,11 +343,11 @@ mod tests {
             (Status::Preempted, [false, false, false, true, false]),
             (Status::Lost, [false, false, true, true, false]),
         ];
-        for (status, [yes, hope, may_be_done, is_settled, needs_retry]) in table {
+        for (status, [yes, hope, may_be_applied, is_settled, needs_retry]) in table {
             let one = targets(&[(1, Status::Unsent), (2, status)]);
             let possible_acks = one.count(Status::may_acknowledge);
             assert_eq!((one.yes(), possible_acks), (yes.into(), hope.into()), "{status:?}");
-            assert_eq!(one.may_be_done(), may_be_done, "{status:?}");
+            assert_eq!(one.may_be_applied(), may_be_applied, "{status:?}");
             assert_eq!(one.is_settled(), is_settled, "{status:?}");
             assert_eq!(one.needs_retry(), needs_retry, "{status:?}");
         }
@@ -401,19 +401,19 @@ mod tests {
         let refused = targets(&[(1, MOVED), (2, FULL), (3, Status::Yes)]);
         assert_eq!(refused.refusal(), Some(Reason::DiskFull));
         assert_eq!(targets(&[(1, FULL), (2, MOVED)]).refusal(), Some(Reason::Epoch));
-        let told = Why::Refused(Reason::DiskFull).to_string();
-        assert_eq!(told, "the disk of the replicas is full");
+        let reported = Why::Refused(Reason::DiskFull).to_string();
+        assert_eq!(reported, "the disk of the replicas is full");
     }
 
     #[test]
     fn first_equal_record_counts_as_newest() {
-        let told = |from, number| {
+        let reported = |from, number| {
             let version = Version { timestamp: crate::model::Timestamp(number), node: NodeId(1) };
             let rank = Rank { version, has_value: true };
             ReplicaCopy { from: NodeId(from), rank, is_in_order: true, record: None, charge: None }
         };
-        let told = [told(1, 4), told(2, 5), told(3, 5)];
-        assert_eq!(newest(&told).map(|it| it.from), Some(NodeId(2)));
+        let reported = [reported(1, 4), reported(2, 5), reported(3, 5)];
+        assert_eq!(newest(&reported).map(|it| it.from), Some(NodeId(2)));
         assert!(newest(&[]).is_none());
     }
 }

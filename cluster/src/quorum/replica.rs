@@ -132,7 +132,7 @@ pub enum ReplicaState {
     Empty,
     /// The node is recovering and may be missing writes that it acknowledged. It accepts writes but
     /// does not count towards read and consensus quorums.
-    Behind,
+    Recovering,
     /// The node is checking with its peers whether it is missing writes. It accepts writes, but
     /// reads and consensus requests must wait.
     Verifying,
@@ -157,7 +157,7 @@ impl Context<'_> {
     /// Returns the state of the node's replica of one token.
     fn state_of(&self, token: Token) -> ReplicaState {
         match self.replica_state {
-            ReplicaState::Behind if (self.is_whole)(token) => ReplicaState::Serving,
+            ReplicaState::Recovering if (self.is_whole)(token) => ReplicaState::Serving,
             replica_state => replica_state,
         }
     }
@@ -551,13 +551,13 @@ fn refusal_reason(context: &Context<'_>, ask: PeerRequest, token: Token) -> Opti
     match context.state_of(token) {
         ReplicaState::Empty => Some(Reason::Empty),
         ReplicaState::Frozen => Some(Reason::Frozen),
-        ReplicaState::Behind
+        ReplicaState::Recovering
             if matches!(
                 ask.kind,
                 PeerRequestKind::Read | PeerRequestKind::Prepare | PeerRequestKind::Accept
             ) =>
         {
-            Some(Reason::Behind)
+            Some(Reason::Recovering)
         }
         ReplicaState::Verifying
             if matches!(
@@ -567,7 +567,7 @@ fn refusal_reason(context: &Context<'_>, ask: PeerRequest, token: Token) -> Opti
         {
             Some(Reason::Frozen)
         }
-        ReplicaState::Serving | ReplicaState::Behind | ReplicaState::Verifying => {
+        ReplicaState::Serving | ReplicaState::Recovering | ReplicaState::Verifying => {
             (!context.view.is_mine(token)).then_some(Reason::NotMine)
         }
     }
@@ -583,7 +583,7 @@ fn may_have_lost_newer(
     version: Version,
 ) -> Option<Reason> {
     let reason = match context.state_of(token) {
-        ReplicaState::Behind => Reason::Behind,
+        ReplicaState::Recovering => Reason::Recovering,
         ReplicaState::Verifying => Reason::Frozen,
         _ => return None,
     };

@@ -109,7 +109,7 @@ pub(super) struct Round {
     /// True if the prepare phase is waiting only for the value of the newest record.
     pub(super) is_value_missing: bool,
     /// The promises of the current attempt, each with the replica's record.
-    told: SmallVec<[ReplicaCopy; 5]>,
+    reported: SmallVec<[ReplicaCopy; 5]>,
     /// The proposed record, during the accept phase.
     pub(super) proposed: Option<Archive>,
     /// The ballots that some replica may have accepted. All of them proposed `kept`, which was
@@ -133,7 +133,7 @@ impl Round {
             tries: 0,
             is_moved: false,
             is_value_missing: false,
-            told: SmallVec::new(),
+            reported: SmallVec::new(),
             proposed: None,
             uncertain: SmallVec::new(),
             kept: None,
@@ -149,7 +149,7 @@ impl Round {
         self.ballot = ballot;
         self.attempt = self.attempt.wrapping_add(1);
         self.tries += 1;
-        self.told.clear();
+        self.reported.clear();
         self.proposed = None;
         self.is_moved = false;
         self.is_value_missing = false;
@@ -173,30 +173,30 @@ impl Round {
 
     /// Returns true if a record of this rank may be the newest, and must therefore be kept.
     pub(super) fn wants(&self, rank: Rank) -> bool {
-        newest(&self.told)
+        newest(&self.reported)
             .is_none_or(|newest| (newest.rank, newest.record.is_some()) < (rank, true))
     }
 
     /// Returns the record to which the operations of this attempt are applied.
     pub(super) fn base_record(&self) -> Option<&Archive> {
-        newest(&self.told)?.record.as_ref()
+        newest(&self.reported)?.record.as_ref()
     }
 
     /// Handles a replica's promise, which includes its record.
-    pub(super) fn on_promise(&mut self, told: ReplicaCopy) -> RoundProgress {
-        let is_asked = matches!(self.targets.status(told.from), Some(Status::Asked));
+    pub(super) fn on_promise(&mut self, reported: ReplicaCopy) -> RoundProgress {
+        let is_asked = matches!(self.targets.status(reported.from), Some(Status::Asked));
         if !matches!(self.phase, Phase::Preparing | Phase::Confirming) || !is_asked {
             return RoundProgress::Pending;
         }
-        self.targets.set(told.from, Status::Yes);
-        self.told.push(told);
+        self.targets.set(reported.from, Status::Yes);
+        self.reported.push(reported);
         if self.phase == Phase::Confirming
             || self.targets.shortfall(self.quorum, |it| it == Status::Yes).is_some()
         {
             return self.evaluate();
         }
-        assert!(self.told.len() >= self.targets.yes(), "each promise came with a copy");
-        let newest = newest(&self.told).expect("at least one is needed").clone();
+        assert!(self.reported.len() >= self.targets.yes(), "each promise came with a copy");
+        let newest = newest(&self.reported).expect("at least one is needed").clone();
         self.is_value_missing = newest.rank.has_value && newest.record.is_none();
         if self.is_value_missing {
             return RoundProgress::ValueMissing;
@@ -225,22 +225,24 @@ impl Round {
 
     /// Returns true if all replicas that promised have accepted the same version, so that no accept
     /// phase is needed.
-    pub(super) fn is_agreed(&self) -> bool {
+    pub(super) fn is_unanimous(&self) -> bool {
         assert_eq!(self.phase, Phase::Computing, "a majority has promised");
-        self.told.iter().all(|it| it.is_in_order && it.rank.version == self.told[0].rank.version)
+        self.reported
+            .iter()
+            .all(|it| it.is_in_order && it.rank.version == self.reported[0].rank.version)
     }
 
     /// Waits for all replicas to confirm that they have nothing newer than the majority. If they do
     /// not, `record` is proposed.
     pub(super) fn confirm(&mut self, record: Archive) -> RoundProgress {
-        assert!(self.is_agreed() && self.uncertain.is_empty());
+        assert!(self.is_unanimous() && self.uncertain.is_empty());
         self.kept = Some(record);
         self.phase = Phase::Confirming;
         self.evaluate()
     }
 
     /// Stops waiting for confirmations.
-    pub(super) fn give_up_confirming(&mut self) -> RoundProgress {
+    pub(super) fn abandon_confirmation(&mut self) -> RoundProgress {
         assert_eq!(self.phase, Phase::Confirming);
         probe!(true, "deletion of nothing is written");
         self.phase = Phase::Computing;
@@ -248,9 +250,9 @@ impl Round {
     }
 
     fn evaluate_confirmations(&mut self) -> RoundProgress {
-        let has_newer = self.told.iter().any(|it| it.rank.version > self.base);
+        let has_newer = self.reported.iter().any(|it| it.rank.version > self.base);
         if has_newer || self.targets.count(|it| !matches!(it, Status::Yes | Status::Asked)) > 0 {
-            return self.give_up_confirming();
+            return self.abandon_confirmation();
         }
         if self.targets.count(|it| it == Status::Asked) > 0 {
             return RoundProgress::Pending;
@@ -311,7 +313,7 @@ impl Round {
 
     /// Aborts the current attempt, for example because the key's replica set has changed. Its
     /// promises and acceptances no longer count.
-    pub(super) fn start_over(&mut self) {
+    pub(super) fn abort_attempt(&mut self) {
         assert!(!matches!(self.phase, Phase::Ended));
         self.note_uncertain();
         self.phase = Phase::Pausing;
@@ -319,7 +321,7 @@ impl Round {
 
     /// Records the ballot of the current attempt as uncertain if a replica may have accepted it.
     pub(super) fn note_uncertain(&mut self) {
-        if self.phase == Phase::Accepting && self.targets.may_be_done() {
+        if self.phase == Phase::Accepting && self.targets.may_be_applied() {
             assert!(self.proposed.is_some(), "a possibly accepted round has a proposal");
             assert!(self.uncertain.last().is_none_or(|last| *last < self.ballot));
             self.uncertain.push(self.ballot);
@@ -329,13 +331,14 @@ impl Round {
     }
 
     /// Returns true if a flush with the cutoff `through` covers an uncertain attempt.
-    pub(super) fn was_removed(&self, through: Version) -> bool {
+    pub(super) fn was_flushed(&self, through: Version) -> bool {
         self.uncertain.iter().any(|ballot| *ballot <= through)
     }
 
     /// Returns true if a replica may have accepted a proposal, or may still accept one.
-    pub(super) fn may_be_done(&self) -> bool {
-        !self.uncertain.is_empty() || (self.phase == Phase::Accepting && self.targets.may_be_done())
+    pub(super) fn may_be_applied(&self) -> bool {
+        !self.uncertain.is_empty()
+            || (self.phase == Phase::Accepting && self.targets.may_be_applied())
     }
 }
 
@@ -365,7 +368,7 @@ mod tests {
     }
 
     /// A promise of a replica, with a value at version `number`.
-    fn told(from: u16, number: u64) -> ReplicaCopy {
+    fn reported(from: u16, number: u64) -> ReplicaCopy {
         let rank = Rank { version: version(number), has_value: true };
         let record = Some(archive(&[u8::try_from(number).unwrap()], number));
         ReplicaCopy { from: NodeId(from), rank, is_in_order: true, record, charge: None }
@@ -398,8 +401,8 @@ mod tests {
     /// A round that has proposed "new", computed from the record at version 5.
     fn accepting() -> Round {
         let mut round = preparing();
-        round.on_promise(told(1, 5));
-        assert_eq!(says(&round.on_promise(told(2, 5))), "compute 5 of 5");
+        round.on_promise(reported(1, 5));
+        assert_eq!(says(&round.on_promise(reported(2, 5))), "compute 5 of 5");
         round.accept(asked(), archive(b"new", 100));
         round
     }
@@ -426,29 +429,29 @@ mod tests {
     #[test]
     fn round_starts_from_newest_of_a_majority() {
         let mut round = preparing();
-        assert_eq!(says(&round.on_promise(told(1, 7))), "pending");
-        assert_eq!(says(&round.on_promise(told(1, 7))), "pending", "once");
-        assert_eq!(says(&round.on_promise(told(9, 8))), "pending", "not a replica");
+        assert_eq!(says(&round.on_promise(reported(1, 7))), "pending");
+        assert_eq!(says(&round.on_promise(reported(1, 7))), "pending", "once");
+        assert_eq!(says(&round.on_promise(reported(9, 8))), "pending", "not a replica");
         assert_eq!(says(&round.on_accepted(NodeId(2))), "pending", "nothing is proposed");
-        assert!(!round.wants(told(2, 7).rank), "it is known");
-        assert!(round.wants(told(2, 8).rank));
-        assert_eq!(says(&round.on_promise(told(3, 5))), "compute 7 of 7");
-        assert_eq!(says(&round.on_promise(told(2, 9))), "pending", "it is being made");
+        assert!(!round.wants(reported(2, 7).rank), "it is known");
+        assert!(round.wants(reported(2, 8).rank));
+        assert_eq!(says(&round.on_promise(reported(3, 5))), "compute 7 of 7");
+        assert_eq!(says(&round.on_promise(reported(2, 9))), "pending", "it is being made");
         assert_eq!(says(&round.on_failure(NodeId(2), FULL)), "pending");
     }
 
     #[test]
-    fn round_is_agreed_when_all_are_sure() {
-        let is_agreed = |second: ReplicaCopy| {
+    fn round_is_unanimous_when_all_versions_match() {
+        let is_unanimous = |second: ReplicaCopy| {
             let mut round = preparing();
-            round.on_promise(told(1, 5));
+            round.on_promise(reported(1, 5));
             round.on_promise(second);
-            round.is_agreed()
+            round.is_unanimous()
         };
-        assert!(is_agreed(told(2, 5)));
-        assert!(!is_agreed(told(2, 6)));
-        assert!(!is_agreed(told(2, 4)));
-        assert!(!is_agreed(ReplicaCopy { is_in_order: false, ..told(2, 5) }));
+        assert!(is_unanimous(reported(2, 5)));
+        assert!(!is_unanimous(reported(2, 6)));
+        assert!(!is_unanimous(reported(2, 4)));
+        assert!(!is_unanimous(ReplicaCopy { is_in_order: false, ..reported(2, 5) }));
     }
 
     #[test]
@@ -457,7 +460,7 @@ mod tests {
         assert_eq!(says(&round.on_accepted(NodeId(1))), "pending");
         assert_eq!(says(&round.on_accepted(NodeId(1))), "pending", "once");
         assert_eq!(says(&round.on_accepted(NodeId(9))), "pending", "not a replica");
-        assert_eq!(says(&round.on_promise(told(2, 5))), "pending", "an answer of before");
+        assert_eq!(says(&round.on_promise(reported(2, 5))), "pending", "an answer of before");
         assert_eq!(says(&round.on_accepted(NodeId(3))), "done");
         assert_eq!(says(&round.on_accepted(NodeId(2))), "pending", "it has ended");
     }
@@ -497,11 +500,11 @@ mod tests {
         assert_eq!(says(&round.on_failure(NodeId(1), Status::Preempted)), "pending");
         assert_eq!(says(&round.on_failure(NodeId(2), Status::Preempted)), "pending", "the third");
         assert_eq!(says(&round.on_failure(NodeId(3), Status::Preempted)), "preempted");
-        assert!(!round.may_be_done(), "no replica has accepted it");
+        assert!(!round.may_be_applied(), "no replica has accepted it");
         // No replica accepted, so the next attempt is computed from whichever record it finds.
         round.prepare(asked(), version(200));
-        round.on_promise(told(1, 9));
-        assert_eq!(says(&round.on_promise(told(2, 9))), "compute 9 of 9");
+        round.on_promise(reported(1, 9));
+        assert_eq!(says(&round.on_promise(reported(2, 9))), "compute 9 of 9");
     }
 
     /// A value that a replica may have accepted is proposed again unless another write intervened.
@@ -512,15 +515,15 @@ mod tests {
             let contended = "failed: a concurrent write to the key intervened";
             for (found, then) in [(5, "adopt new"), (100, "adopt new"), (101, contended)] {
                 let mut round = accepting();
-                assert!(round.may_be_done(), "all were asked");
+                assert!(round.may_be_applied(), "all were asked");
                 round.on_failure(NodeId(1), Status::Preempted);
                 round.on_failure(NodeId(2), Status::Preempted);
                 assert_eq!(says(&round.on_failure(NodeId(3), status)), "preempted");
-                assert!(round.may_be_done(), "the third {status:?}");
+                assert!(round.may_be_applied(), "the third {status:?}");
                 round.prepare(asked(), version(200));
-                assert!(round.may_be_done(), "a try before has left something");
-                round.on_promise(told(1, 5));
-                assert_eq!(says(&round.on_promise(told(2, found))), then, "{status:?}");
+                assert!(round.may_be_applied(), "a try before has left something");
+                round.on_promise(reported(1, 5));
+                assert_eq!(says(&round.on_promise(reported(2, found))), then, "{status:?}");
             }
         }
     }
@@ -529,17 +532,17 @@ mod tests {
     #[test]
     fn restarted_round_remembers_that_it_proposed() {
         let mut early = preparing();
-        early.start_over();
-        assert!(!early.may_be_done());
-        assert_eq!(says(&early.on_promise(told(1, 5))), "pending");
+        early.abort_attempt();
+        assert!(!early.may_be_applied());
+        assert_eq!(says(&early.on_promise(reported(1, 5))), "pending");
         assert_eq!(early.phase, Phase::Pausing);
 
         let mut late = accepting();
-        late.start_over();
-        assert!(late.may_be_done());
+        late.abort_attempt();
+        assert!(late.may_be_applied());
         late.prepare(asked(), version(200));
-        late.on_promise(told(1, 5));
-        assert_eq!(says(&late.on_promise(told(2, 5))), "adopt new");
+        late.on_promise(reported(1, 5));
+        assert_eq!(says(&late.on_promise(reported(2, 5))), "adopt new");
     }
 
     /// Each phase of each attempt has a distinct number.
@@ -547,11 +550,11 @@ mod tests {
     fn phases_and_tries_have_distinct_numbers() {
         let mut round = preparing();
         let mut numbers = vec![round.attempt];
-        round.on_promise(told(1, 5));
-        round.on_promise(told(2, 5));
+        round.on_promise(reported(1, 5));
+        round.on_promise(reported(2, 5));
         round.accept(asked(), archive(b"new", 100));
         numbers.push(round.attempt);
-        round.start_over();
+        round.abort_attempt();
         round.prepare(asked(), version(200));
         numbers.push(round.attempt);
         assert_eq!((numbers, round.tries), (vec![1, 2, 3], 2));

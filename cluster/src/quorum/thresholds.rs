@@ -49,7 +49,7 @@ impl Quorums {
     fn of(self, len: usize) -> (usize, usize) {
         assert!(len > 0, "a slot has a replica");
         let majority = len / 2 + 1;
-        let needed = |told: Option<u8>| told.map_or(majority, usize::from).min(len);
+        let needed = |configured: Option<u8>| configured.map_or(majority, usize::from).min(len);
         let (write, read) = (needed(self.write), needed(self.read));
         if write + read > len { (write, read) } else { (majority, majority) }
     }
@@ -152,15 +152,19 @@ mod tests {
     #[test]
     fn read_and_write_quorums_always_intersect() {
         for (write, read) in (0..=6).flat_map(|write| (0..=6).map(move |read| (write, read))) {
-            let told = |count: u8| (count > 0).then_some(count);
-            let quorums = Quorums { write: told(write), read: told(read) };
+            let configured = |count: u8| (count > 0).then_some(count);
+            let quorums = Quorums { write: configured(write), read: configured(read) };
             for len in 1..=8 {
                 let (write, read) = (quorums.to_write(len, 1), quorums.to_read(len));
                 assert!(write + read > len && write <= len && read <= len, "{quorums:?} of {len}");
             }
         }
-        let told = Quorums { write: Some(3), read: Some(1) };
-        assert_eq!((told.to_write(3, 2), told.to_read(3)), (3, 1), "configured quorums apply");
+        let configured = Quorums { write: Some(3), read: Some(1) };
+        assert_eq!(
+            (configured.to_write(3, 2), configured.to_read(3)),
+            (3, 1),
+            "configured quorums apply"
+        );
     }
 
     #[test]

@@ -42,41 +42,41 @@ impl Unconfirmed {
         sequence: u64,
         until: Instant,
     ) -> Option<u64> {
-        let copies = self.peers.entry(peer).or_default();
-        let place = match copies.back() {
-            Some(last) if last.request >= request => place_of(copies, request),
-            _ => Err(copies.len()),
+        let pending = self.peers.entry(peer).or_default();
+        let place = match pending.back() {
+            Some(last) if last.request >= request => place_of(pending, request),
+            _ => Err(pending.len()),
         };
-        copies
+        pending
             .insert(place.expect_err("a write is settled once"), Copy { request, sequence, until });
-        if copies.len() <= COUNT_MAX {
+        if pending.len() <= COUNT_MAX {
             return None;
         }
-        let oldest = copies.pop_front().map(|oldest| oldest.sequence);
-        assert_eq!(copies.len(), COUNT_MAX);
+        let oldest = pending.pop_front().map(|oldest| oldest.sequence);
+        assert_eq!(pending.len(), COUNT_MAX);
         oldest
     }
 
     /// Handles a peer's reply. Returns the sequence number of the write that was waiting for it.
     pub(super) fn take(&mut self, peer: NodeId, request: RequestId) -> Option<u64> {
-        let copies = self.peers.get_mut(&peer)?;
-        let is_first = copies.front()?.request == request;
-        let place = if is_first { 0 } else { place_of(copies, request).ok()? };
-        Some(copies.remove(place)?.sequence)
+        let pending = self.peers.get_mut(&peer)?;
+        let is_first = pending.front()?.request == request;
+        let place = if is_first { 0 } else { place_of(pending, request).ok()? };
+        Some(pending.remove(place)?.sequence)
     }
 
     /// Drops the entries of a lost peer. Returns the first write that it may have missed.
     pub(super) fn on_lost(&mut self, peer: NodeId) -> Option<u64> {
-        let copies = self.peers.remove(&peer)?;
-        copies.iter().map(|copy| copy.sequence).min()
+        let pending = self.peers.remove(&peer)?;
+        pending.iter().map(|copy| copy.sequence).min()
     }
 
     /// Removes one entry whose deadline has passed. Request IDs are assigned in start order, so the
     /// first entries have approximately the earliest deadlines.
     pub(super) fn pop_late(&mut self, now: Instant) -> Option<(NodeId, u64)> {
-        self.peers.iter_mut().find_map(|(peer, copies)| {
-            copies.front().filter(|first| first.until <= now)?;
-            Some((*peer, copies.pop_front()?.sequence))
+        self.peers.iter_mut().find_map(|(peer, pending)| {
+            pending.front().filter(|first| first.until <= now)?;
+            Some((*peer, pending.pop_front()?.sequence))
         })
     }
 
@@ -92,8 +92,8 @@ impl Unconfirmed {
     }
 }
 
-fn place_of(copies: &VecDeque<Copy>, request: RequestId) -> Result<usize, usize> {
-    copies.binary_search_by_key(&request, |copy| copy.request)
+fn place_of(pending: &VecDeque<Copy>, request: RequestId) -> Result<usize, usize> {
+    pending.binary_search_by_key(&request, |copy| copy.request)
 }
 
 #[cfg(test)]

@@ -66,8 +66,8 @@ impl View {
 
     /// Returns true if a member is recovering, and so may be missing writes that it acknowledged.
     #[must_use]
-    pub fn is_behind(&self, node: NodeId) -> bool {
-        self.topology.behind.contains(&node.0)
+    pub fn is_recovering(&self, node: NodeId) -> bool {
+        self.topology.recovering.contains(&node.0)
     }
 
     /// Returns the token's first reachable replica, which is the preferred proposer. A suspected

@@ -142,7 +142,7 @@ impl QuorumWrite {
         }
         let has_no_copy = !self.is_tainted
             && self.targets.count(|it| matches!(it, Status::Yes | Status::Lost)) == 0;
-        if has_no_copy && self.targets.may_be_done() {
+        if has_no_copy && self.targets.may_be_applied() {
             // The last reply decides between "not applied" and "unknown".
             return WriteProgress::Pending;
         }
@@ -166,7 +166,7 @@ impl QuorumWrite {
     }
 
     fn failed(&self, why: Why) -> Outcome {
-        if self.is_tainted || self.targets.may_be_done() {
+        if self.is_tainted || self.targets.may_be_applied() {
             Outcome::Unknown(why)
         } else {
             Outcome::NotApplied(why)
@@ -186,7 +186,7 @@ impl QuorumWrite {
         if set.since() == self.targets.since() {
             return;
         }
-        self.is_tainted |= self.targets.may_be_done();
+        self.is_tainted |= self.targets.may_be_applied();
         self.targets = Targets::new(set);
         self.attempt = self.attempt.wrapping_add(1);
         self.earlier_count = 0;
@@ -215,7 +215,7 @@ impl QuorumWrite {
     pub(super) fn retry(&mut self, version: Version) {
         assert!(version > self.version);
         assert!(!self.is_decided, "a decided write is not retried");
-        self.is_tainted |= self.targets.may_be_done();
+        self.is_tainted |= self.targets.may_be_applied();
         self.version = version;
         self.attempt = self.attempt.wrapping_add(1);
         self.earlier_count = (self.earlier_count + 1).min(u8::MAX / 2);

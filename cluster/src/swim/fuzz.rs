@@ -71,7 +71,7 @@ pub(crate) fn machine(number: u8) -> Swim {
     Swim::new(Config::lan(), own, number.into(), Instant::ZERO)
 }
 
-fn whatever_comes(source: &mut Source<'_>) {
+fn run_arbitrary_inputs(source: &mut Source<'_>) {
     let (mut swim, mut now) = (machine(1), Instant::ZERO);
     while !source.is_empty() {
         now = now + source.pause();
@@ -111,8 +111,8 @@ fn whatever_comes(source: &mut Source<'_>) {
 }
 
 #[test]
-fn fuzz_whatever_comes_the_membership_goes_on() {
-    fuzz::run!(2_000, 1_500, whatever_comes);
+fn fuzz_swim_survives_arbitrary_input() {
+    fuzz::run!(2_000, 1_500, run_arbitrary_inputs);
 }
 
 #[test]

@@ -362,13 +362,17 @@ impl Swim {
 
     /// Sends a packet to a member. For a suspected or dead member, the claim about it comes first.
     fn send_to(&mut self, member: &Member, body: Body) {
-        let is_told = match member.state {
+        let includes_claim = match member.state {
             State::Alive | State::Left => false,
             State::Suspect => self.config.is_lifeguard,
             State::Dead => true,
         };
         let claim = self.claim_of(*member);
-        self.send(member.address, body, if is_told { std::slice::from_ref(&claim) } else { &[] });
+        self.send(
+            member.address,
+            body,
+            if includes_claim { std::slice::from_ref(&claim) } else { &[] },
+        );
     }
 
     /// Sends a datagram with `claims`, and piggybacks as many queued updates as fit.

@@ -114,8 +114,8 @@ impl Swim {
         assert!(body.is_exchange());
         let mut writer = Writer::new(&self.header(), body, usize::MAX);
         for member in self.roster.live() {
-            let has_room = writer.push(&self.claim_of(*member));
-            assert!(has_room, "an exchange is not bounded by bytes");
+            let fits = writer.push(&self.claim_of(*member));
+            assert!(fits, "an exchange is not bounded by bytes");
         }
         for claim in corrections.iter().filter(|it| !it.member.state.is_live()).take(MEMBERS_MAX) {
             writer.push(claim);
@@ -220,9 +220,9 @@ impl Swim {
             self.set(&claim, Origin::Gossip);
         }
         let suspicion = self.suspicions.get_mut(&id).expect("the member is suspected");
-        let is_told = self.config.is_lifeguard && !suspicion.is_own;
-        suspicion.is_own |= is_told;
-        if is_told {
+        let should_notify = self.config.is_lifeguard && !suspicion.is_own;
+        suspicion.is_own |= should_notify;
+        if should_notify {
             self.send_claim_to(id);
         }
         self.send_suspicion_by_link(id);
@@ -282,7 +282,7 @@ impl Swim {
         let Claim { member, by } = *claim;
         let is_new = self.roster.get(member.id).is_none();
         if is_new {
-            match self.roster.make_room() {
+            match self.roster.evict_if_full() {
                 Ok(None) => {}
                 Ok(Some(id)) => self.on_forgotten(id),
                 Err(_) => {

@@ -92,7 +92,7 @@ impl Roster {
     }
 
     /// Ensures capacity for one more member. Returns the dead member that was evicted, if any.
-    pub(super) fn make_room(&mut self) -> Result<Option<MemberId>, Full> {
+    pub(super) fn evict_if_full(&mut self) -> Result<Option<MemberId>, Full> {
         assert!(self.members.len() <= MEMBERS_MAX);
         if self.members.len() < MEMBERS_MAX {
             return Ok(None);

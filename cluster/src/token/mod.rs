@@ -91,10 +91,10 @@ pub fn hash_tag(key: &[u8]) -> &[u8] {
         return key;
     }
     let Some(open) = key.iter().position(|byte| *byte == b'{') else { return key };
-    let behind = &key[open + 1..];
-    match behind.iter().position(|byte| *byte == b'}') {
+    let after_brace = &key[open + 1..];
+    match after_brace.iter().position(|byte| *byte == b'}') {
         Some(0) | None => key,
-        Some(len) => &behind[..len],
+        Some(len) => &after_brace[..len],
     }
 }
 

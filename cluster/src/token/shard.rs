@@ -203,8 +203,8 @@ mod tests {
                 let range = ShardRange::new(index, count);
                 assert_eq!(range.position(range.first()), 0);
                 assert!(range.position(range.last()) >> 63 == 1, "shard {index} of {count}");
-                let behind = range.position(range.last()).checked_add(1 << range.stretch);
-                assert_eq!(behind.and_then(|position| range.token_at(position)), None);
+                let past_end = range.position(range.last()).checked_add(1 << range.stretch);
+                assert_eq!(past_end.and_then(|position| range.token_at(position)), None);
             }
         }
     }

@@ -104,7 +104,7 @@ pub enum Refusal {
     #[error(
         "the replication factor must be between 1 and 16, and the minimum for writes cannot exceed it"
     )]
-    TooManyCopies,
+    TooManyReplicas,
     /// Too few members would remain.
     #[error("fewer members would remain than the replication factor requires")]
     TooFewLeft,
@@ -195,13 +195,13 @@ impl Topology {
                 }
                 (next.cleared_timestamp, next.cleared_node) = (*timestamp, *node);
                 // After a flush, no member can be missing records.
-                next.behind.clear();
+                next.recovering.clear();
                 clears = true;
             }
             Change::Recovered(id, store) => {
                 let member = self.members.iter().find(|it| it.id == *id && it.store == *store);
                 let node = member.map(|member| member.node);
-                next.behind.retain(|behind| Some(*behind) != node);
+                next.recovering.retain(|recovering| Some(*recovering) != node);
             }
             Change::Settled(id, round, floor) => next.settle(MemberId(*id), *round, *floor),
             Change::Join(joiner) => renewed.extend(next.admit(joiner, None)?),
@@ -287,7 +287,7 @@ impl Topology {
     /// Records that a member has completed its comparisons in a garbage collection round.
     fn settle(&mut self, id: MemberId, round: u64, floor: u64) {
         let node = self.member(id).map(|member| member.node);
-        if let Some(node) = node.filter(|node| !self.behind.contains(node))
+        if let Some(node) = node.filter(|node| !self.recovering.contains(node))
             && round == self.collection.round
         {
             self.collection.report(node, floor, self.members.len());
@@ -297,7 +297,7 @@ impl Topology {
     /// Sets the replication factor and the write minimum. A `least` of 0 keeps the current minimum.
     fn set_replica_count(&mut self, count: u8, least: u8) -> Result<(), Refusal> {
         if !(1..=16).contains(&count) || least > count {
-            return Err(Refusal::TooManyCopies);
+            return Err(Refusal::TooManyReplicas);
         }
         // New replicas take time to backfill, so keep the old minimum to avoid rejecting writes
         // meanwhile.
@@ -346,9 +346,9 @@ impl Topology {
             let node = known.node;
             let is_renewed = known.store != joiner.store;
             *known = Member { node, place: known.place, ..joiner.clone() };
-            if is_renewed && !self.behind.contains(&node) {
-                self.behind.push(node);
-                self.behind.sort_unstable();
+            if is_renewed && !self.recovering.contains(&node) {
+                self.recovering.push(node);
+                self.recovering.sort_unstable();
             }
             return Ok(is_renewed.then_some(node));
         }
@@ -394,7 +394,7 @@ impl Topology {
         self.members.retain(|member| !gone.contains(&member.node));
         self.leaving.retain(|node| !gone.contains(node));
         self.gone.retain(|node| !gone.contains(node));
-        self.behind.retain(|node| !gone.contains(node));
+        self.recovering.retain(|node| !gone.contains(node));
     }
 }
 
@@ -490,7 +490,7 @@ mod tests {
             (1, 0, Some(1)),
         ] {
             let changed = before.after(&Change::Replicas(count, least));
-            let expected = copies_min.ok_or(Refusal::TooManyCopies);
+            let expected = copies_min.ok_or(Refusal::TooManyReplicas);
             assert_eq!(changed.map(|it| it.unwrap().copies_min), expected, "{count} {least}");
         }
     }
@@ -553,7 +553,7 @@ mod tests {
         let two = join(&first, speaks(2, VERSION)).unwrap().unwrap();
         assert_eq!((first.version, two.version), (VERSION_MIN, VERSION_MIN));
         let upgraded = join(&two, speaks(1, VERSION)).unwrap().unwrap();
-        assert_eq!((upgraded.version, &upgraded.behind[..]), (VERSION, &[][..]));
+        assert_eq!((upgraded.version, &upgraded.recovering[..]), (VERSION, &[][..]));
         for number in [1, 3] {
             assert_eq!(join(&upgraded, speaks(number, VERSION_MIN)), Err(Refusal::Outdated));
         }

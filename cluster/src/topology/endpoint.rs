@@ -53,11 +53,11 @@ impl Endpoint {
 /// `10.0.0.256` is not a host name (WHATWG URL, "ends in a number").
 fn is_host_name(text: &str) -> bool {
     let name = text.strip_suffix('.').unwrap_or(text);
-    let is_sign = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    let is_label_byte = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     let is_label = |label: &str| {
         !label.is_empty()
             && label.len() <= LABEL_BYTES_MAX
-            && label.bytes().all(is_sign)
+            && label.bytes().all(is_label_byte)
             && !label.starts_with('-')
     };
     let last = name.rsplit('.').next().unwrap_or_default();

@@ -250,8 +250,8 @@ impl Layout {
             }
             None => {
                 let comes = newcomers().next();
-                let beside = |comes| unwanted().find(|node| self.do_share_zone(*node, comes));
-                (comes, comes.and_then(beside).or_else(|| unwanted().next()))
+                let in_same_zone = |comes| unwanted().find(|node| self.do_share_zone(*node, comes));
+                (comes, comes.and_then(in_same_zone).or_else(|| unwanted().next()))
             }
         };
         if comes.is_none() && goes.is_none() {
@@ -343,9 +343,9 @@ mod tests {
             for (number, (zone, kind, seed)) in (4..).zip(changes) {
                 let mut rng = fastrand::Rng::with_seed(seed);
                 let any = now.members[rng.usize(..now.members.len())].clone();
-                let beside = now.members.iter().filter(|it| it.zone == any.zone && !now.leaving.contains(&it.node));
+                let in_same_zone = now.members.iter().filter(|it| it.zone == any.zone && !now.leaving.contains(&it.node));
                 let change = match kind {
-                    0 if beside.count() > 1 => Change::Leave(any.id, false),
+                    0 if in_same_zone.count() > 1 => Change::Leave(any.id, false),
                     _ => Change::Join(in_zone(number, zone)),
                 };
                 if let Ok(Some(next)) = now.after(&change) {
@@ -409,8 +409,8 @@ mod tests {
     fn join_shifts_all_even_ranges() {
         let moved = |count: usize| {
             let before = with_one_place(&vec![""; count], VERSION);
-            let gained = |turn: u64| {
-                let place = turn * member(1).place + 1;
+            let gained = |rotation: u64| {
+                let place = rotation * member(1).place + 1;
                 let joiner = Member { weight: 1, place, ..member(99) };
                 let (old, new) = (before.layout(), join(&before, joiner).layout());
                 let gained = |slot| {

@@ -28,8 +28,9 @@ impl Topology {
             return 0;
         }
         // A recovering member is missing writes that it acknowledged until it has caught up.
-        let is_missing =
-            |node: &u16| *node == goes || self.gone.contains(node) || self.behind.contains(node);
+        let is_missing = |node: &u16| {
+            *node == goes || self.gone.contains(node) || self.recovering.contains(node)
+        };
         let (mut first, mut count) = (0, 0);
         for run in &self.slots {
             let missing_count = run.present.iter().filter(|node| is_missing(node)).count();
@@ -78,8 +79,8 @@ mod tests {
 
     #[test]
     fn only_replica_is_lost_with_its_member() {
-        for (copies, lost) in [(1, true), (2, false), (3, false)] {
-            assert_eq!(topology(3, copies).lost_by(&remove(2)) > 0, lost, "{copies}");
+        for (factor, lost) in [(1, true), (2, false), (3, false)] {
+            assert_eq!(topology(3, factor).lost_by(&remove(2)) > 0, lost, "{factor}");
         }
     }
 
@@ -87,9 +88,12 @@ mod tests {
     #[test]
     fn erased_member_counts_as_lost_until_recovered() {
         let back = Change::Join(Member { store: 99, ..member(2) });
-        let behind = after(&topology(3, 3), &back);
-        assert_eq!((behind.lost_by(&remove(1)), behind.lost_by(&remove(2))), (SLOT_COUNT, 0));
-        let healed = after(&behind, &Change::Recovered(member(2).id, 99));
+        let recovering = after(&topology(3, 3), &back);
+        assert_eq!(
+            (recovering.lost_by(&remove(1)), recovering.lost_by(&remove(2))),
+            (SLOT_COUNT, 0)
+        );
+        let healed = after(&recovering, &Change::Recovered(member(2).id, 99));
         assert_eq!(healed.lost_by(&remove(1)), 0);
     }
 

@@ -134,7 +134,7 @@ pub struct Topology {
     pub collection: Box<Collection>,
     /// Sorted numbers of the recovering members: those that lost the store with which they
     /// acknowledged writes and have not caught up yet.
-    pub behind: Vec<u16>,
+    pub recovering: Vec<u16>,
     /// Revoked public keys, sorted.
     pub revoked: Vec<[u8; 32]>,
     /// The protocol version that all members support. It never decreases: nodes that support only
@@ -177,7 +177,7 @@ impl Topology {
             gone: Vec::new(),
             slots: vec![Run::all_on(1)],
             collection: Box::new(Collection::new()),
-            behind: Vec::new(),
+            recovering: Vec::new(),
             revoked: Vec::new(),
             known: layout::CachedLayout::default(),
         }
@@ -234,7 +234,7 @@ impl Topology {
     pub fn copies_min(&self) -> usize {
         match self.copies_min {
             0 => usize::from(self.replica_count) / 2 + 1,
-            told => usize::from(told),
+            configured => usize::from(configured),
         }
     }
 
@@ -293,7 +293,7 @@ impl Topology {
             && self.members.iter().all(|member| member.version >= self.version)
             && self.members.windows(2).all(|pair| pair[0].node < pair[1].node)
             && self.members.last().is_some_and(|member| member.node < self.next_node)
-            && [&self.behind, &self.leaving, &self.gone].iter().all(|it| {
+            && [&self.recovering, &self.leaving, &self.gone].iter().all(|it| {
                 it.is_sorted_by(|one, next| one < next) && it.iter().all(|node| self.has(*node))
             })
             && self.revoked.len() <= REVOKED_COUNT_MAX
@@ -396,7 +396,7 @@ pub(crate) mod tests {
         back.address = SocketAddr::from(([127, 0, 0, 1], 9_999));
         let after = before.after(&Change::Join(back)).unwrap().unwrap();
         assert_eq!(after.members[1].node, 2);
-        assert_eq!((&after.slots, after.behind.len()), (&before.slots, 0));
+        assert_eq!((&after.slots, after.recovering.len()), (&before.slots, 0));
     }
 
     /// The cluster may have removed the node before its request arrives.
@@ -488,7 +488,7 @@ pub(crate) mod tests {
         let replaced = topology(4, 3).after(&Change::Replace(joiner.clone(), member(2).id));
         let back = Member { store: 77, ..joiner };
         let after = replaced.unwrap().unwrap().after(&Change::Join(back)).unwrap().unwrap();
-        assert_eq!((&after.behind[..], after.is_valid()), (&[5][..], true));
+        assert_eq!((&after.recovering[..], after.is_valid()), (&[5][..], true));
     }
 
     /// Cancelling a replacement keeps both members.
@@ -520,16 +520,16 @@ pub(crate) mod tests {
         let before = topology(3, 3);
         let back = Member { store: 99, ..member(2) };
         let after = before.after(&Change::Join(back.clone())).unwrap().unwrap();
-        assert_eq!((since(&after), &after.behind[..]), (vec![4], &[2][..]));
+        assert_eq!((since(&after), &after.recovering[..]), (vec![4], &[2][..]));
         let again = Member { store: 100, ..back };
         let again = after.after(&Change::Join(again)).unwrap().unwrap();
-        assert_eq!((since(&again), &again.behind[..]), (vec![5], &[2][..]));
+        assert_eq!((since(&again), &again.recovering[..]), (vec![5], &[2][..]));
         assert_eq!(again.after(&Change::Recovered(member(2).id, 99)), Ok(None), "that one is gone");
         let healed = again.after(&Change::Recovered(member(2).id, 100)).unwrap().unwrap();
-        assert_eq!((since(&healed), healed.behind.len()), (vec![5], 0));
+        assert_eq!((since(&healed), healed.recovering.len()), (vec![5], 0));
         assert_eq!(healed.after(&Change::Recovered(member(2).id, 100)), Ok(None));
         let cleared = again.after(&Change::Clear(7, 1)).unwrap().unwrap();
-        assert!(cleared.behind.is_empty());
+        assert!(cleared.recovering.is_empty());
     }
 
     #[test]

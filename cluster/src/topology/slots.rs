@@ -194,10 +194,10 @@ pub(super) fn fill(topology: &mut Topology, filled: &[(u16, Filled)]) {
     let (epoch, leaving) = (topology.epoch, topology.leaving.clone());
     // A backfilled range may start or end inside a run.
     cut(topology, filled);
-    let told = backfilled_by(topology, filled);
+    let backfilled = backfilled_by(topology, filled);
     rebuild(topology, &layout, |run, index, wanted| {
         let known_count = run.filled.len();
-        for node in &told[index] {
+        for node in &backfilled[index] {
             if run.waits_for(*node) {
                 run.filled.push(*node);
             }
@@ -216,15 +216,15 @@ pub(super) fn fill(topology: &mut Topology, filled: &[(u16, Filled)]) {
 /// matches the run's.
 fn backfilled_by(topology: &Topology, filled: &[(u16, Filled)]) -> Vec<Set> {
     let runs = &topology.slots;
-    let mut told = vec![Set::new(); runs.len()];
+    let mut backfilled = vec![Set::new(); runs.len()];
     for (node, range) in filled {
         let first = runs.partition_point(|run| run.last < range.first);
         let inside = (first..runs.len()).take_while(|index| runs[*index].last <= range.last);
         for index in inside.filter(|index| runs[*index].since == range.since) {
-            told[index].push(*node);
+            backfilled[index].push(*node);
         }
     }
-    told
+    backfilled
 }
 
 /// Splits runs at the boundaries of `ranges`.
@@ -307,7 +307,7 @@ mod tests {
 
     /// Returns, for each slot, whether the member is a current replica and whether it has yet to
     /// backfill.
-    fn copies(topology: &Topology, node: u16) -> Vec<(bool, bool)> {
+    fn replica_flags(topology: &Topology, node: u16) -> Vec<(bool, bool)> {
         let of = |slot: u16| &topology.slots[topology.slots.partition_point(|it| it.last < slot)];
         let copy = |run: &Run| (run.present.contains(&node), run.waits_for(node));
         (0..SLOT_COUNT).map(|slot| copy(of(slot))).collect()
@@ -323,7 +323,7 @@ mod tests {
         let at = before.slots.iter().position(|it| it.is_moving() && it.last > 3).unwrap() + 1;
         let [one, .., other] = &before.slots[at..at + 5] else { panic!("there are many") };
         assert!(other.last - one.last > 3);
-        let known = copies(&before, node);
+        let known = replica_flags(&before, node);
         let ends = [one.last - 1, one.last, one.last + 1, one.last + 2, other.last, other.last + 1];
         for (first, last) in ends.iter().flat_map(|first| ends.map(|last| (*first, last))) {
             let after = fill(first, last, since).unwrap().unwrap_or_else(|| before.clone());
@@ -331,7 +331,7 @@ mod tests {
                 let is_filled = *comes && (first..=last).contains(&slot);
                 (*has || is_filled, *comes && !is_filled)
             });
-            assert!(expected.eq(copies(&after, node)), "{first} to {last}");
+            assert!(expected.eq(replica_flags(&after, node)), "{first} to {last}");
             assert_eq!(fill(first, last, since - 1), Ok(None), "it was filled for another move");
         }
     }

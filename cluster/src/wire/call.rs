@@ -20,7 +20,7 @@ const CALL: Malformed = Malformed("malformed remote call");
 pub enum Call {
     /// Return the live keys with tokens in `from..=to`, in token order, scanning about `budget`
     /// index slots.
-    Walk { from: u64, to: u64, budget: u32 },
+    Scan { from: u64, to: u64, budget: u32 },
     /// Return the number of keys.
     Count,
     /// Return whether all records up to this version have been flushed.
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn calls_and_replies_round_trip() {
-        let walk = Call::Walk { from: 1, to: u64::MAX, budget: 3 };
+        let scan = Call::Scan { from: 1, to: u64::MAX, budget: 3 };
         let host = IpAddr::from([127, 0, 0, 1]);
         let family = ClientFamily { host, library: b"redis-py".to_vec(), version: Vec::new() };
         let has_cleared = Call::HasCleared { timestamp: 4, node: 5 };
@@ -133,7 +133,7 @@ mod tests {
         let taken = Call::SnapshotTaken("a".to_owned());
         let range = Call::Range { first: b"a".to_vec(), end: None, budget: 9 };
         let others = [Call::KnowsClientFamily(family), snapshot, taken, range, Call::Report];
-        for call in [walk, Call::Count, has_cleared].into_iter().chain(others) {
+        for call in [scan, Call::Count, has_cleared].into_iter().chain(others) {
             assert_eq!(Call::decode(&call.encode(7)), Ok((7, call)));
         }
         let keys = CallReply::Keys(vec![b"a".to_vec(), Vec::new()], Some(9));

@@ -54,7 +54,7 @@ pub enum Reason {
     /// The replica has lost its data.
     Empty,
     /// The replica is recovering and may be missing writes that it acknowledged.
-    Behind,
+    Recovering,
     /// The version is ahead of the replica's clock by more than the allowed drift.
     Drift,
     /// The disk is full.
@@ -418,8 +418,8 @@ mod tests {
                     expected.push(Message::PeerRequest(ask, mutation));
                 }
                 Head::Reply(reply) => {
-                    let tells_nothing = is_plausible_reply(reply.kind, None) && number % 2 == 0;
-                    let record = (!tells_nothing).then_some(mutation);
+                    let omits_record = is_plausible_reply(reply.kind, None) && number % 2 == 0;
+                    let record = (!omits_record).then_some(mutation);
                     let archive = record.as_ref().map(mutation::encode).unwrap_or_default();
                     push_reply(reply, &archive, &mut body);
                     expected.push(Message::Reply(reply, record));

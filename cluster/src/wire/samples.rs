@@ -185,7 +185,7 @@ fn calls() -> Vec<Vec<u8>> {
         version: b"1".to_vec(),
     };
     let calls = [
-        Call::Walk { from: 1, to: 2, budget: 3 },
+        Call::Scan { from: 1, to: 2, budget: 3 },
         Call::Count,
         Call::HasCleared { timestamp: 4, node: 5 },
         Call::KnowsClientFamily(family),

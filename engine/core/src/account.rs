@@ -81,9 +81,9 @@ impl WorkBudget {
         &self.clock
     }
 
-    /// Adds the time since `begun_at`, a reading of [`Clock::monotonic`].
-    pub(crate) fn add_since(&self, begun_at: Duration) {
-        self.add_time(self.clock.monotonic().saturating_sub(begun_at));
+    /// Adds the time since `started_at`, a reading of [`Clock::monotonic`].
+    pub(crate) fn add_since(&self, started_at: Duration) {
+        self.add_time(self.clock.monotonic().saturating_sub(started_at));
     }
 
     /// Adds bytes that were copied or read.

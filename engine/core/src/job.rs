@@ -137,7 +137,7 @@ struct ClosureJob<T, F> {
     /// True for one step of a scan, which may be dropped if its caller is gone.
     is_step: bool,
     work: F,
-    copies: ReplicationHooks<T>,
+    hooks: ReplicationHooks<T>,
     result: Option<Result<T, Error>>,
     answer: oneshot::Sender<Result<T, Error>>,
 }
@@ -155,7 +155,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
     }
 
     fn memory_bytes(&self) -> usize {
-        let words = self.copies.equivalent.iter().flat_map(|it| &it.words);
+        let words = self.hooks.equivalent.iter().flat_map(|it| &it.words);
         let words_bytes = words.map(|word| size_of::<Vec<u8>>() + word.len()).sum::<usize>();
         size_of::<Self>() + self.header.key.len() + self.header.bytes + words_bytes
     }
@@ -185,17 +185,17 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
     }
 
     fn on_version(&mut self, version: Version) {
-        if let (Some(stamp), Some(Ok(result))) = (self.copies.stamp, &mut self.result) {
+        if let (Some(stamp), Some(Ok(result))) = (self.hooks.stamp, &mut self.result) {
             stamp(result, version);
         }
     }
 
     fn command(&self) -> Option<Words> {
-        self.copies.equivalent.as_ref().map(|equivalent| equivalent.words.clone())
+        self.hooks.equivalent.as_ref().map(|equivalent| equivalent.words.clone())
     }
 
     fn replied(&mut self, reply: Value) -> bool {
-        let read = self.copies.equivalent.as_ref().map(|equivalent| equivalent.read);
+        let read = self.hooks.equivalent.as_ref().map(|equivalent| equivalent.read);
         self.result = read.and_then(|read| read(reply)).map(Ok);
         self.result.is_some()
     }
@@ -221,11 +221,11 @@ pub fn repeatable_about<T: Send + 'static>(
     header: JobHeader,
     token: Option<Token>,
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
-    copies: ReplicationHooks<T>,
+    hooks: ReplicationHooks<T>,
 ) -> (Box<dyn Job>, JobResult<T>) {
     let (answer, receiver) = oneshot::async_channel();
     let (can_wait, is_step, result) = (true, false, None);
-    let job = ClosureJob { token, header, can_wait, is_step, work, copies, result, answer };
+    let job = ClosureJob { token, header, can_wait, is_step, work, hooks, result, answer };
     (Box::new(job), receiver)
 }
 
@@ -235,9 +235,9 @@ pub fn step<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
     let (answer, receiver) = oneshot::async_channel();
-    let (token, header, copies) = (None, JobHeader::NOTHING, ReplicationHooks::default());
+    let (token, header, hooks) = (None, JobHeader::NOTHING, ReplicationHooks::default());
     let (can_wait, is_step, result) = (true, true, None);
-    let job = ClosureJob { token, header, can_wait, is_step, work, copies, result, answer };
+    let job = ClosureJob { token, header, can_wait, is_step, work, hooks, result, answer };
     (Box::new(job), receiver)
 }
 
@@ -250,8 +250,8 @@ pub fn once<T: Send + 'static>(
     let run = move |shards: &mut Shards| Ok(work.take().expect("the job runs once")(shards));
     let (answer, receiver) = oneshot::async_channel();
     let (token, header) = (None, JobHeader { access, ..JobHeader::NOTHING });
-    let (work, copies, result) = (run, ReplicationHooks::default(), None);
+    let (work, hooks, result) = (run, ReplicationHooks::default(), None);
     let (can_wait, is_step) = (false, false);
-    let job = ClosureJob { token, header, can_wait, is_step, work, copies, result, answer };
+    let job = ClosureJob { token, header, can_wait, is_step, work, hooks, result, answer };
     (Box::new(job), receiver)
 }

@@ -202,14 +202,14 @@ impl Handle {
     /// [`Error::Closed`], or [`Error::CoreStopped`] if a core stops during the call.
     pub async fn drain(&self, is_draining: bool) -> Result<(), Error> {
         self.node().draining.store(is_draining, Ordering::Release);
-        let tell = move |state: &mut CoreState| {
+        let collect_health = move |state: &mut CoreState| {
             state
                 .core
                 .replication
                 .iter_mut()
                 .for_each(|replication| replication.set_draining(is_draining));
         };
-        self.on_all_cores(tell).await?;
+        self.on_all_cores(collect_health).await?;
         tracing::info!(is_draining, "drain state changed");
         Ok(())
     }
@@ -319,7 +319,7 @@ fn core_health(state: &mut CoreState) -> CoreHealth {
 /// Returns one line for each reason why requests at `quorum` cannot be served.
 fn unready_lines(reasons: impl Iterator<Item = Unready>) -> Vec<String> {
     let (mut lines, mut slots) = (BTreeSet::new(), 0_u32);
-    let mut behind = (0, 0);
+    let mut recovering = (0, 0);
     for reason in reasons {
         let line = match reason {
             // The control core reports this reason in more detail.
@@ -329,8 +329,8 @@ fn unready_lines(reasons: impl Iterator<Item = Unready>) -> Vec<String> {
                 "verifying with the other replicas that no acknowledged writes were lost"
             }
             Unready::Empty => "this node has lost its data and serves no keys",
-            Unready::Recovering(lacking, count) => {
-                behind = (behind.0 + lacking, behind.1 + count);
+            Unready::Recovering(incomplete_count, count) => {
+                recovering = (recovering.0 + incomplete_count, recovering.1 + count);
                 continue;
             }
             Unready::Clearing => "a FLUSHALL is still being applied on this node",
@@ -346,10 +346,10 @@ fn unready_lines(reasons: impl Iterator<Item = Unready>) -> Vec<String> {
         lines.insert(line.to_owned());
     }
     let mut lines: Vec<String> = lines.into_iter().collect();
-    if behind.1 > 0 {
-        let (lacking, count) = behind;
+    if recovering.1 > 0 {
+        let (incomplete_count, count) = recovering;
         lines.push(format!(
-            "this node may have lost acknowledged writes: {lacking} of {count} key ranges \
+            "this node may have lost acknowledged writes: {incomplete_count} of {count} key ranges \
              have yet to be recovered from the other replicas"
         ));
     }

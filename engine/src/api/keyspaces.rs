@@ -75,7 +75,7 @@ impl Catalog {
     }
 
     fn prefix_of(&self, name: &str) -> Option<Vec<u8>> {
-        let (id, _) = self.entries().find(|(_, its)| *its == name)?;
+        let (id, _) = self.entries().find(|(_, other)| *other == name)?;
         Some([KEY_PREFIX, id, ":"].concat().into_bytes())
     }
 
@@ -91,20 +91,20 @@ impl Catalog {
     }
 
     fn remove(&mut self, name: &str) -> bool {
-        let was_there = self.prefix_of(name).is_some();
+        let existed = self.prefix_of(name).is_some();
         let others = self
             .lines
             .split_inclusive('\n')
             .filter(|it| it[ID_DIGITS + 1..].strip_suffix('\n') != Some(name));
         self.lines = others.collect();
-        self.unswept_count = self.unswept_count.saturating_add(was_there.into());
-        was_there
+        self.unswept_count = self.unswept_count.saturating_add(existed.into());
+        existed
     }
 
     /// Returns true if the key belongs to a dropped keyspace.
     fn is_garbage(&self, key: &[u8]) -> bool {
         let id = key.get(KEY_PREFIX.len()..).and_then(|rest| rest.get(..ID_DIGITS));
-        id.is_some_and(|id| self.entries().all(|(its, _)| its.as_bytes() != id))
+        id.is_some_and(|id| self.entries().all(|(other, _)| other.as_bytes() != id))
     }
 }
 
@@ -165,11 +165,11 @@ impl Handle {
     /// delete some keys first.
     pub async fn drop_keyspace(&self, name: &str) -> Result<bool, Error> {
         let name = name.to_owned();
-        let was_there = self.change_catalog(move |catalog| Ok(catalog.remove(&name))).await?;
-        if was_there {
+        let existed = self.change_catalog(move |catalog| Ok(catalog.remove(&name))).await?;
+        if existed {
             self.start_sweep().await;
         }
-        Ok(was_there)
+        Ok(existed)
     }
 
     async fn stored_catalog(&self) -> Result<Option<Catalog>, Error> {
@@ -194,13 +194,13 @@ impl Handle {
         &self,
         mut change: impl FnMut(&mut Catalog) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let (written, is_alone) =
+        let (written, is_standalone) =
             (Arc::clone(&self.node().keyspaces.written), !self.is_replicated());
         let mut attempt = move |stored: Option<&[u8]>| {
             let mut catalog = stored.map_or_else(|| last_written(&written), Catalog::parse)?;
             let result = change(&mut catalog)?;
             let text = format!("{}\n{}", catalog.unswept_count, catalog.lines);
-            if is_alone {
+            if is_standalone {
                 *written.lock().unwrap_or_else(PoisonError::into_inner) = Some(text.clone());
             }
             Ok((Update::Set(text.into_bytes(), Expiry::Never), Ok(result)))
@@ -218,15 +218,15 @@ impl Handle {
         let handle = Self::new(self.node()).at_level(Level::Linearizable);
         let sweeps = move |_| async move {
             let count = &handle.node().keyspaces.sweep_count;
-            let mut asked = usize::from(count.fetch_add(1, Ordering::AcqRel) == 0);
-            while asked > 0 {
+            let mut requested = usize::from(count.fetch_add(1, Ordering::AcqRel) == 0);
+            while requested > 0 {
                 match handle.sweep().await {
                     Ok(()) | Err(Error::Closed) => {}
                     Err(error) => {
                         tracing::warn!(%error, "keyspace sweep failed; it is retried at the next drop or restart");
                     }
                 }
-                asked = count.fetch_sub(asked, Ordering::AcqRel) - asked;
+                requested = count.fetch_sub(requested, Ordering::AcqRel) - requested;
             }
         };
         // This fails only at shutdown, and the catalog still records that a sweep is due.

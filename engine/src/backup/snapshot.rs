@@ -268,7 +268,7 @@ impl Snapshots {
 
     /// Returns a description of the current upload problem, if any.
     pub(crate) fn upload_problem(&self) -> Option<String> {
-        self.uploads()?.trouble()
+        self.uploads()?.describe_problem()
     }
 
     /// Cancels the upload in progress. It is retried when the node next starts.
@@ -579,9 +579,11 @@ struct Holdings {
 fn is_complete(state: &mut CoreState) -> bool {
     let now = state.time();
     let core = &state.core;
-    let lacks =
+    let is_incomplete =
         |it: &Unready| matches!(it, Unready::Verifying | Unready::Empty | Unready::Recovering(..));
-    core.replication.as_ref().is_none_or(|it| !it.unready(now, &core.shards).iter().any(lacks))
+    core.replication
+        .as_ref()
+        .is_none_or(|it| !it.unready(now, &core.shards).iter().any(is_incomplete))
 }
 
 /// A guard that unpins the WAL files of these cores when dropped.

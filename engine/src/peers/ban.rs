@@ -82,8 +82,8 @@ impl Control {
             return;
         }
         let revoked = self.member.state().map_or(&[][..], |state| &state.topology.revoked);
-        let is_agreed = |key: &PublicKey| revoked.binary_search(&key.0).is_ok();
-        let keys = context.links.ban.iter().filter(|key| !is_agreed(key)).copied();
+        let is_committed = |key: &PublicKey| revoked.binary_search(&key.0).is_ok();
+        let keys = context.links.ban.iter().filter(|key| !is_committed(key)).copied();
         let keys: Vec<PublicKey> = keys.collect();
         self.propose_at = (!keys.is_empty()).then_some(context.now.at + PROPOSE_INTERVAL);
         for key in keys {

@@ -182,7 +182,7 @@ impl Control {
 
 /// Serves a call from this node's local data.
 async fn serve(handle: &Handle, call: Call) -> CallReply {
-    if matches!(call, Call::Walk { .. } | Call::Range { .. } | Call::Count) {
+    if matches!(call, Call::Scan { .. } | Call::Range { .. } | Call::Count) {
         let serves = |host: &mut PeerHost| {
             host.state()
                 .core
@@ -213,8 +213,8 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
             let cores = handle.on_all_cores(has_cleared).await;
             cores.map(|cores| CallReply::Is(cores.into_iter().all(|it| it)))
         }
-        Call::Walk { from, to, budget } => {
-            walk(handle, Token(from), Token(to), budget as usize).await
+        Call::Scan { from, to, budget } => {
+            scan_tokens(handle, Token(from), Token(to), budget as usize).await
         }
         Call::Range { first, end, budget } => {
             let range = KeyRange { first, end };
@@ -237,7 +237,7 @@ async fn key_count(handle: &Handle) -> Result<u64, Error> {
     Ok(count)
 }
 
-async fn walk(
+async fn scan_tokens(
     handle: &Handle,
     from: Token,
     to: Token,

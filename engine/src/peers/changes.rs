@@ -195,7 +195,7 @@ fn find_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> 
         AdminRequest::AcceptLoss => {
             let own = state.own.and_then(|own| state.topology.by_node(own));
             let own = own.ok_or("this node is not a member of the cluster")?;
-            if !state.topology.behind.contains(&own.node) {
+            if !state.topology.recovering.contains(&own.node) {
                 return Err("this node is not missing any acknowledged writes".to_owned());
             }
             Ok(Change::Recovered(own.id, own.store))

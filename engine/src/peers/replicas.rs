@@ -24,7 +24,8 @@ impl PeerHost {
         let now = self.state().time();
         let mut has_work = self.poll_links(now);
         // Clients that receive replies may issue more requests.
-        while self.drive_replication(now, |replication, shards| replication.run_iteration(now, shards))
+        while self
+            .drive_replication(now, |replication, shards| replication.run_iteration(now, shards))
             == Some(true)
         {
             has_work = true;

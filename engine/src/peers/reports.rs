@@ -70,11 +70,11 @@ pub(crate) async fn poll_reports(handle: &Handle) -> Result<(), Error> {
 
 /// Builds this node's report.
 pub(crate) async fn report(handle: &Handle) -> Result<Report, Error> {
-    let look = |host: &mut PeerHost| {
+    let read_shards = |host: &mut PeerHost| {
         let shards = &host.state().core.shards;
         (shards.iter().any(Shard::has_failed), shards.fullness())
     };
-    let cores = handle.on_all_cores(look).await?;
+    let cores = handle.on_all_cores(read_shards).await?;
     let mut troubles = Vec::new();
     let stopped = handle.stopped_cores();
     if !stopped.is_empty() {

@@ -85,17 +85,17 @@ async fn existing(handle: &Handle, candidates: Vec<Candidate>) -> Result<Vec<Vec
 #[expect(clippy::cast_sign_loss, reason = "a count")]
 pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
     let cluster_state = handle.cluster_state().await?;
-    let (mut copies, mut shares) = (0, 0.0);
+    let (mut record_count, mut shares) = (0, 0.0);
     for node in &cluster_state.alive {
         if let Ok(CallReply::Count(count)) = super::calls::call(handle, *node, Call::Count).await {
-            copies += count;
+            record_count += count;
             shares += cluster_state.placement.share(*node);
         }
     }
     if shares == 0.0 {
         return Err(Error::NotApplied { why: Why::TooFew { reachable: 0, needed: 1 } });
     }
-    Ok((copies as f64 / shares).round() as u64)
+    Ok((record_count as f64 / shares).round() as u64)
 }
 
 /// Returns whether every member reports that it holds no keys, which proves that no earlier

@@ -237,7 +237,7 @@ impl Status {
                 ReplicaState::Serving | ReplicaState::Verifying => "serving",
                 ReplicaState::Frozen => "frozen",
                 ReplicaState::Empty => "empty",
-                ReplicaState::Behind => "behind",
+                ReplicaState::Recovering => "behind",
             };
             self.standing = if cluster_state.own.is_some() { standing } else { "joining" };
             for member in &cluster_state.topology.members {
@@ -386,7 +386,7 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
     status.skews = coordinator.skews().collect();
     status.compared = replication.compared(status.now);
     let (whole_count, count) = replication.whole_count();
-    status.lacking = if replication.is_behind() { count - whole_count } else { 0 };
+    status.lacking = if replication.is_recovering() { count - whole_count } else { 0 };
     let metrics = &mut status.metrics;
     metrics.replication = coordinator.stats();
     metrics.op_count = coordinator.op_count() as u64;

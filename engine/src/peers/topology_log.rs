@@ -7,8 +7,8 @@ use gridkv_cluster::topology::{Member, Topology};
 pub(super) fn describe_changes(before: Option<&Topology>, after: &Topology) -> Vec<String> {
     let Some(before) = before else {
         let names: Vec<&str> = after.members.iter().map(|member| member.name.as_str()).collect();
-        let (names, copies) = (names.join(", "), after.replica_count);
-        return vec![format!("cluster members: {names}; replication factor: {copies}")];
+        let (names, factor) = (names.join(", "), after.replica_count);
+        return vec![format!("cluster members: {names}; replication factor: {factor}")];
     };
     let mut changes: Vec<String> = Vec::new();
     for member in &after.members {

@@ -198,7 +198,7 @@ impl PeerHost {
         let Some(control) = &mut cluster.control else { return };
         let before = std::mem::replace(&mut control.local, Arc::clone(local));
         if local.security.has_dropped_key_from(&before.security) {
-            control.seal.ask_for_certificates();
+            control.seal.request_certificates();
             // Allow enough time for each member to probe every other member twice.
             let members = control.member.state().map_or(0, |state| state.topology.members.len());
             let rounds = probe_interval * u32::try_from(2 * members).expect("members are bounded");

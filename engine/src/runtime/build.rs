@@ -49,7 +49,7 @@ pub(super) fn build_core<D: Driver>(
         core_of(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
     core.shards.iter_mut().try_for_each(|shard| open_views(shard, node, &io))?;
     let now = Instant::now();
-    let turns = Rc::new(LoopTimings::new(now, node.config.latency_threshold));
+    let timings = Rc::new(LoopTimings::new(now, node.config.latency_threshold));
     let state = CoreState {
         id,
         node: Arc::clone(node),
@@ -60,8 +60,8 @@ pub(super) fn build_core<D: Driver>(
         counters: Counters::default(),
         queues: Queues::new(now),
         rates: Rates::new(now),
-        tasks: Rc::new(Tasks::new(Arc::clone(node.ports[id].bell()), Rc::clone(&turns))),
-        turns,
+        tasks: Rc::new(Tasks::new(Arc::clone(node.ports[id].bell()), Rc::clone(&timings))),
+        timings,
         now,
         mail_at: now,
     };

@@ -30,14 +30,14 @@ impl Data {
             expect(unused_mut, reason = "only `file` gets more shards")
         )]
         let mut directory = Directory::open_or_create(&config.data, &new)?;
-        if let Some(asked) = config.shards
-            && asked != directory.shard_count()
+        if let Some(configured) = config.shards
+            && configured != directory.shard_count()
         {
             let found = directory.shard_count();
             return Err(OpenError::Option {
                 option: "shards",
                 problem: format!(
-                    "{} was created with {found} shards and cannot have {asked}; omit the option, \
+                    "{} was created with {found} shards and cannot have {configured}; omit the option, \
                      or restore a snapshot into a new directory",
                     config.data.display()
                 ),

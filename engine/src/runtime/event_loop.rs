@@ -136,48 +136,48 @@ impl<D: Driver> EventLoop<'_, D> {
     fn run_iteration(&mut self, wait: Wait) -> bool {
         let (state, ring) = self.driver.parts();
         state.submit_io(ring);
-        let turned = ring.turn(wait);
+        let polled = ring.turn(wait);
         let bell = state.node.ports[state.id].bell();
         bell.wake_up();
-        turned.expect("the data ring is valid");
+        polled.expect("the data ring is valid");
         state.io.reap_threads();
         state.counters.iteration_count += 1;
         state.now = Instant::now();
-        let turns = Rc::clone(&state.turns);
+        let timings = Rc::clone(&state.timings);
         let mut submitting = Duration::ZERO;
         if wait == Wait::No {
             submitting = state.now.saturating_duration_since(self.ended_at);
-            turns.note(Phase::Kernel, submitting);
+            timings.note(Phase::Kernel, submitting);
         }
         let mut watch = Stopwatch::start(state.now);
         state.read_wall_clock();
         let has_served = self.driver.serve();
-        watch.lap(&turns, Phase::Clients, has_served);
+        watch.lap(&timings, Phase::Clients, has_served);
         let taken = self.take_messages();
         let has_done = self.take_done();
-        watch.lap(&turns, Phase::Mailbox, taken.count > 0 || has_done);
+        watch.lap(&timings, Phase::Mailbox, taken.count > 0 || has_done);
         let has_ticked = self.run_timers();
-        watch.lap(&turns, Phase::Timers, has_ticked);
+        watch.lap(&timings, Phase::Timers, has_ticked);
         // The stores run between the two cluster phases, so that peer writes are committed together
         // with client writes, and replies that are durable by then are sent in the same frame.
-        let has_turned = self.driver.serve_peers();
-        watch.lap(&turns, Phase::Cluster, has_turned);
+        let has_progressed = self.driver.serve_peers();
+        watch.lap(&timings, Phase::Cluster, has_progressed);
         let has_run = self.run_stores();
-        watch.lap(&turns, Phase::Stores, has_run || self.driver.state().core.shards.have_logs());
-        let has_turned = self.driver.serve_peers() || has_turned;
-        watch.lap(&turns, Phase::Cluster, has_turned);
+        watch.lap(&timings, Phase::Stores, has_run || self.driver.state().core.shards.have_logs());
+        let has_progressed = self.driver.serve_peers() || has_progressed;
+        watch.lap(&timings, Phase::Cluster, has_progressed);
         self.start_io();
         self.driver.parts().0.publish_changes();
         let has_unposted = self.send();
         // Clients unblocked during the send may have written, and no further iteration is
         // guaranteed to follow.
         self.driver.parts().0.publish_changes();
-        self.ended_at = watch.end(&turns, Phase::Replies);
+        self.ended_at = watch.end(&timings, Phase::Replies);
         self.driver.handle(DriverEvent::IterationEnd(self.ended_at));
         let is_drained = self.is_stopping && self.driver.is_drained();
         let (state, _) = self.driver.parts();
         state.count_waits(self.ended_at);
-        if has_served || taken.count > 0 || has_done || has_run || has_turned {
+        if has_served || taken.count > 0 || has_done || has_run || has_progressed {
             let busy = submitting + self.ended_at.saturating_duration_since(state.now);
             state.counters.busy_nanos += u64::try_from(busy.as_nanos()).unwrap_or(0);
         }
@@ -189,13 +189,13 @@ impl<D: Driver> EventLoop<'_, D> {
             state.node.ports[state.id].set_drained();
         }
         has_run
-            || has_turned
+            || has_progressed
             || has_unposted
             || state.core.has_work()
             || taken.has_more
             || self.expiry_left > 0
             || self.many_expired
-            || state.tasks.have_done()
+            || state.tasks.have_completed()
             || self.driver.has_work()
             || self.has_more_for_subscribers()
     }
@@ -364,7 +364,7 @@ impl<D: Driver> EventLoop<'_, D> {
         state.node.ports[state.id].bell().fall_asleep();
         let has_mail = self.has_mail();
         let (state, ring) = self.driver.parts();
-        let must_stay = is_busy || has_mail || ring.has_work() || state.tasks.have_done();
+        let must_stay = is_busy || has_mail || ring.has_work() || state.tasks.have_completed();
         let tasks_rest = state.tasks.rest_max();
         state.tasks.swap_shards(&mut state.core);
         let pause = async {
@@ -470,7 +470,7 @@ impl<D: Driver> EventLoop<'_, D> {
 
     /// Delivers the replies of completed tasks. Returns true if there were any.
     fn take_done(&mut self) -> bool {
-        let has_done = self.driver.state().tasks.have_done();
+        let has_done = self.driver.state().tasks.have_completed();
         if has_done {
             self.driver.handle(DriverEvent::TasksDone);
         }
@@ -483,7 +483,7 @@ impl<D: Driver> EventLoop<'_, D> {
         if state.now >= self.next_tick {
             self.next_tick = state.now + TICK;
             state.routing.is_due = true;
-            state.turns.tick(state.now);
+            state.timings.tick(state.now);
             state.rates.sample(state.now, &state.counters);
             if state.id == 0 {
                 state.node.snapshots.start_if_due(&state.node);

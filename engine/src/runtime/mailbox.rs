@@ -15,7 +15,7 @@ use gridkv_core::error::Error;
 use gridkv_core::job::Job;
 use gridkv_net::ring::Doorbell;
 
-use super::state::{CoreState, Snapshot};
+use super::state::{CoreMetrics, CoreState};
 
 /// Capacity of a mailbox. A message between cores carries an entire batch.
 const MESSAGE_COUNT_MAX: usize = 1_024;
@@ -35,7 +35,7 @@ impl CallTarget for CoreState {
     }
 }
 
-impl CallTarget for Snapshot {
+impl CallTarget for CoreMetrics {
     fn message(call: Call<Self>) -> Message {
         Message::Stats(call)
     }
@@ -52,7 +52,7 @@ pub(crate) enum Message {
     /// Requests, replies or transaction steps from another core.
     Mail(Mail),
     /// Runs a closure on the core's current statistics.
-    Stats(Call<Snapshot>),
+    Stats(Call<CoreMetrics>),
     /// A message whose type only the plugin knows.
     #[cfg_attr(not(feature = "node"), expect(dead_code, reason = "only a plugin uses it"))]
     Plugin(Box<dyn Any + Send>),

@@ -20,7 +20,7 @@ use gridkv_storage::KeyRange;
 
 use super::data::Data;
 use super::node::Node;
-use super::state::{CoreState, Snapshot};
+use super::state::{CoreMetrics, CoreState};
 use crate::api::handle::Handle;
 use crate::api::health::ClusterMember;
 use crate::config::Config;
@@ -226,5 +226,5 @@ pub(crate) trait Driver: 'static {
     }
 
     /// Adds the statistics of the clients.
-    fn add_stats(&self, _stats: &mut Snapshot) {}
+    fn add_stats(&self, _stats: &mut CoreMetrics) {}
 }

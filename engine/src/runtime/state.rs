@@ -33,7 +33,7 @@ pub(crate) struct CoreState {
     pub(crate) rates: Rates,
     pub(crate) tasks: Rc<Tasks>,
     /// The durations of event loop iterations, by phase.
-    pub(crate) turns: Rc<LoopTimings>,
+    pub(crate) timings: Rc<LoopTimings>,
     /// The time at which the current iteration started.
     pub(crate) now: Instant,
     /// The time at which the latest mailbox message was received. Updated only with read leases,
@@ -51,13 +51,13 @@ impl CoreState {
     pub(crate) fn count_waits(&mut self, now: Instant) {
         let QueueLengths { cores, disk, log, replicas } = self.core.queue_lengths();
         let counts = [cores, disk, log, replicas];
-        self.queues.end_turn(now, counts, &mut self.counters.waits);
+        self.queues.end_iteration(now, counts, &mut self.counters.waits);
     }
 }
 
 /// A snapshot of a core's metrics, for `INFO` and Prometheus.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Snapshot {
+pub(crate) struct CoreMetrics {
     pub(crate) counters: Counters,
     pub(crate) per_second: PerSecond,
     pub(crate) store: Stats,
@@ -83,7 +83,7 @@ pub(crate) struct Snapshot {
 
 impl CoreState {
     /// Collects the metrics of the core and its shards. The driver adds those of the clients.
-    pub(crate) fn snapshot(&self) -> Snapshot {
+    pub(crate) fn snapshot(&self) -> CoreMetrics {
         let (mut store, mut log) = (Stats::default(), None);
         for shard in self.core.shards.iter() {
             store.add(&shard.stats());
@@ -94,15 +94,15 @@ impl CoreState {
         let lookups = self.core.replication.as_ref().map_or_else(Lookups::default, |it| it.lookups);
         store.hit_count += lookups.hit_count;
         store.miss_count += lookups.miss_count;
-        Snapshot {
+        CoreMetrics {
             counters: self.counters,
             per_second: self.rates.per_second(),
             store,
             log,
             waiting_bytes: self.core.waiting_bytes() as u64,
             copied_bytes: self.core.copied_bytes() as u64,
-            longest: self.turns.longest(),
-            ..Snapshot::default()
+            longest: self.timings.longest(),
+            ..CoreMetrics::default()
         }
     }
 }

@@ -26,7 +26,7 @@ use crate::telemetry::loop_timings::{LoopTimings, Phase};
 pub(crate) type Pieces = Vec<Vec<u8>>;
 
 /// Maximum interval at which a host thread must run the executor while there are tasks.
-const REST_MAX: Duration = Duration::from_millis(5);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(5);
 
 /// Task steps that take longer than this are logged.
 const STEP_MAX: Duration = Duration::from_millis(2);
@@ -64,7 +64,7 @@ pub(crate) fn check_yielding() -> impl Future<Output = Result<(), Error>> {
 
 /// Times each step of a task.
 fn timed<T>(
-    turns: Rc<LoopTimings>,
+    timings: Rc<LoopTimings>,
     name: Option<&'static str>,
     task: impl Future<Output = T> + 'static,
 ) -> impl Future<Output = T> + 'static {
@@ -73,13 +73,13 @@ fn timed<T>(
         let before = Instant::now();
         let polled = task.as_mut().poll(context);
         let took = before.elapsed();
-        turns.note(Phase::Tasks, took);
+        timings.note(Phase::Tasks, took);
         if took > STEP_MAX {
             let name = name.unwrap_or("background");
             tracing::warn!(name, ?took, "a task did not yield and delayed all clients of its core");
         }
         if let Some(name) = name {
-            turns.note_command(name, took);
+            timings.note_command(name, took);
         }
         polled
     })
@@ -91,7 +91,7 @@ pub(crate) struct Tasks {
     panicked: Cell<bool>,
     done: RefCell<Vec<(ReplySlot, Pieces)>>,
     bell: Arc<Doorbell>,
-    turns: Rc<LoopTimings>,
+    timings: Rc<LoopTimings>,
     /// The core's shards, while tasks run.
     lent: RefCell<LentShards>,
     /// True once shutdown has started.
@@ -101,13 +101,13 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    pub(crate) fn new(bell: Arc<Doorbell>, turns: Rc<LoopTimings>) -> Self {
+    pub(crate) fn new(bell: Arc<Doorbell>, timings: Rc<LoopTimings>) -> Self {
         Self {
             running: Cell::new(0),
             panicked: Cell::new(false),
             done: RefCell::new(Vec::new()),
             bell,
-            turns,
+            timings,
             lent: RefCell::default(),
             is_stopping: Cell::new(false),
             wakers: RefCell::default(),
@@ -138,7 +138,7 @@ impl Tasks {
             std::future::poll_fn(step).await;
             drop(running);
         };
-        let work = timed(Rc::clone(&self.turns), Some("service"), work);
+        let work = timed(Rc::clone(&self.timings), Some("service"), work);
         executor::spawn(Priority::Service, work);
     }
 
@@ -162,11 +162,11 @@ impl Tasks {
     /// Returns the maximum time that a host thread may go without running the executor. The host
     /// thread itself counts as one task.
     pub(crate) fn rest_max(&self) -> Duration {
-        if self.running.get() > 1 { REST_MAX } else { Duration::MAX }
+        if self.running.get() > 1 { POLL_INTERVAL_MAX } else { Duration::MAX }
     }
 
     /// Returns true if a completed task has a reply or has panicked.
-    pub(crate) fn have_done(&self) -> bool {
+    pub(crate) fn have_completed(&self) -> bool {
         !self.done.borrow().is_empty() || self.panicked.get()
     }
 }
@@ -187,7 +187,7 @@ impl Tasks {
         command: impl Future<Output = Pieces> + 'static,
     ) {
         self.begin();
-        let command = timed(Rc::clone(&self.turns), Some(name), command);
+        let command = timed(Rc::clone(&self.timings), Some(name), command);
         let tasks = Rc::clone(self);
         let task = async move {
             match Self::catch_panic(command).await {
@@ -208,7 +208,7 @@ impl Tasks {
         work: impl Future<Output = ()> + 'static,
     ) {
         self.begin();
-        let work = timed(Rc::clone(&self.turns), None, work);
+        let work = timed(Rc::clone(&self.timings), None, work);
         let tasks = Rc::clone(self);
         let task = async move {
             if Self::catch_panic(work).await.is_err() {
@@ -288,7 +288,7 @@ impl ShardAccess {
         let shard = lent.shard_of(token).ok_or(Error::Closed)?;
         let shard = ShardGuard(shard);
         let result = work(shard.0);
-        if shard.0.needs_turns() {
+        if shard.0.needs_ticks() {
             // Wake the event loop to write the changes to disk and publish them.
             tasks.bell.ring();
         }

@@ -24,7 +24,7 @@ use crate::peers::host::{PeerDriver, PeerHost};
 use crate::peers::replicas::Undelivered;
 use crate::runtime::mailbox::{Call, CallTarget, Message};
 use crate::runtime::plugin::{Driver, DriverEvent};
-use crate::runtime::state::{CoreState, Snapshot};
+use crate::runtime::state::{CoreMetrics, CoreState};
 use crate::telemetry::counters::Counters;
 use crate::telemetry::requests::hot_keys::HotKeys;
 use crate::telemetry::requests::latencies::Latencies;
@@ -102,7 +102,7 @@ impl Driver for ServerCore {
     #[inline]
     fn serve(&mut self) -> bool {
         let Self { server, state } = self;
-        state.latencies.begin_turn(state.base.now);
+        state.latencies.begin_iteration(state.base.now);
         state.take_samples();
         let has_served = server.handle_events(state);
         server.serve_ready(state) || has_served
@@ -174,7 +174,7 @@ impl Driver for ServerCore {
                 server.wake_if_capacity(state);
             }
             DriverEvent::Flush => server.flush(state),
-            DriverEvent::IterationEnd(at) => state.latencies.end_turn(at),
+            DriverEvent::IterationEnd(at) => state.latencies.end_iteration(at),
             DriverEvent::Stop => server.stop(),
         }
     }
@@ -208,7 +208,7 @@ impl Driver for ServerCore {
         self.server.demand.batch_count(self.state.now, window)
     }
 
-    fn add_stats(&self, stats: &mut Snapshot) {
+    fn add_stats(&self, stats: &mut CoreMetrics) {
         let Feed { fanout, trackers, .. } = &self.state.feed;
         let shared_bytes = fanout.shared_bytes();
         stats.subscriber_count = fanout.subscriptions.subscriber_count();
@@ -268,7 +268,7 @@ impl ServerCore {
 
     pub(crate) fn reset_stats(&mut self) {
         self.state.counters = Counters::default();
-        self.state.base.turns.reset(self.state.base.now);
+        self.state.base.timings.reset(self.state.base.now);
         self.state.latencies.reset();
         self.state
             .core

@@ -31,7 +31,7 @@ const NAMED_MIN: Duration = Duration::from_millis(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// The entire iteration, excluding the wait.
-    Turn,
+    Iteration,
     /// Submission and the kernel's deferred work.
     Kernel,
     /// Socket input: accepting, parsing and running commands.
@@ -50,7 +50,7 @@ pub(crate) enum Phase {
 }
 
 const PHASES: [(Phase, &str); 9] = [
-    (Phase::Turn, "turn"),
+    (Phase::Iteration, "turn"),
     (Phase::Kernel, "kernel"),
     (Phase::Clients, "clients"),
     (Phase::Mailbox, "mailbox"),
@@ -100,7 +100,7 @@ pub(crate) struct LoopTimings(RefCell<Windows>);
 struct Windows {
     present: Window,
     before: Window,
-    begun_at: Instant,
+    started_at: Instant,
     spikes: Spikes,
     /// Delays of at least this duration are recorded as spikes.
     spike_min: Duration,
@@ -119,7 +119,7 @@ impl LoopTimings {
         let (present, before) = (Window::default(), Window::default());
         let spike_min = spike_min.unwrap_or(Duration::MAX);
         let spikes = Spikes::default();
-        Self(RefCell::new(Windows { present, before, begun_at: now, spikes, spike_min }))
+        Self(RefCell::new(Windows { present, before, started_at: now, spikes, spike_min }))
     }
 
     pub(crate) fn set_spike_min(&self, spike_min: Option<Duration>) {
@@ -129,9 +129,9 @@ impl LoopTimings {
     /// Starts a new window if the current one has elapsed. Called on every tick.
     pub(crate) fn tick(&self, now: Instant) {
         let mut windows = self.0.borrow_mut();
-        if now.saturating_duration_since(windows.begun_at) >= WINDOW {
+        if now.saturating_duration_since(windows.started_at) >= WINDOW {
             windows.before = std::mem::take(&mut windows.present);
-            windows.begun_at = now;
+            windows.started_at = now;
         }
     }
 
@@ -141,7 +141,7 @@ impl LoopTimings {
         let longest = &mut windows.present.phases[phase as usize];
         *longest = (*longest).max(took);
         // The iteration is the sum of its phases, so it is not a separate spike.
-        if took >= windows.spike_min && phase != Phase::Turn {
+        if took >= windows.spike_min && phase != Phase::Iteration {
             windows.note_spike(PHASES[phase as usize].1, took);
         }
     }
@@ -183,35 +183,35 @@ impl LoopTimings {
     pub(crate) fn reset(&self, now: Instant) {
         let mut windows = self.0.borrow_mut();
         (windows.present, windows.before) = (Window::default(), Window::default());
-        windows.begun_at = now;
+        windows.started_at = now;
     }
 }
 
 /// Times the phases of one iteration.
 pub(crate) struct Stopwatch {
-    begun_at: Instant,
+    started_at: Instant,
     last_at: Instant,
 }
 
 impl Stopwatch {
     pub(crate) fn start(now: Instant) -> Self {
-        Self { begun_at: now, last_at: now }
+        Self { started_at: now, last_at: now }
     }
 
     /// Ends a phase if it did any work.
     #[inline]
-    pub(crate) fn lap(&mut self, turns: &LoopTimings, phase: Phase, has_worked: bool) {
+    pub(crate) fn lap(&mut self, timings: &LoopTimings, phase: Phase, has_worked: bool) {
         if has_worked {
             let now = Instant::now();
-            turns.note(phase, now - self.last_at);
+            timings.note(phase, now - self.last_at);
             self.last_at = now;
         }
     }
 
     /// Ends the last phase and the iteration. Returns the end time.
-    pub(crate) fn end(mut self, turns: &LoopTimings, phase: Phase) -> Instant {
-        self.lap(turns, phase, true);
-        turns.note(Phase::Turn, self.last_at - self.begun_at);
+    pub(crate) fn end(mut self, timings: &LoopTimings, phase: Phase) -> Instant {
+        self.lap(timings, phase, true);
+        timings.note(Phase::Iteration, self.last_at - self.started_at);
         self.last_at
     }
 }
@@ -220,36 +220,36 @@ impl Stopwatch {
 mod tests {
     use super::*;
 
-    fn of(turns: &LoopTimings, cause: &str) -> Option<Duration> {
-        turns.longest().iter().find(|(name, _)| name == cause).map(|(_, took)| took)
+    fn of(timings: &LoopTimings, cause: &str) -> Option<Duration> {
+        timings.longest().iter().find(|(name, _)| name == cause).map(|(_, took)| took)
     }
 
     #[test]
-    fn longest_turn_is_forgotten_after_two_windows() {
+    fn longest_iteration_is_forgotten_after_two_windows() {
         let start = Instant::now();
-        let turns = LoopTimings::new(start, None);
+        let timings = LoopTimings::new(start, None);
         let millis = Duration::from_millis;
-        turns.note(Phase::Stores, millis(5));
-        turns.note(Phase::Stores, millis(3));
-        turns.note_command("keys", millis(7));
-        turns.note_command("get", millis(1) / 2);
-        turns.tick(start + WINDOW / 2);
-        assert_eq!(of(&turns, "stores"), Some(millis(5)));
-        turns.tick(start + WINDOW);
-        turns.note(Phase::Stores, millis(4));
-        assert_eq!(of(&turns, "stores"), Some(millis(5)));
-        assert_eq!(of(&turns, "command:keys"), Some(millis(7)));
-        assert_eq!(of(&turns, "command:get"), None);
+        timings.note(Phase::Stores, millis(5));
+        timings.note(Phase::Stores, millis(3));
+        timings.note_command("keys", millis(7));
+        timings.note_command("get", millis(1) / 2);
+        timings.tick(start + WINDOW / 2);
+        assert_eq!(of(&timings, "stores"), Some(millis(5)));
+        timings.tick(start + WINDOW);
+        timings.note(Phase::Stores, millis(4));
+        assert_eq!(of(&timings, "stores"), Some(millis(5)));
+        assert_eq!(of(&timings, "command:keys"), Some(millis(7)));
+        assert_eq!(of(&timings, "command:get"), None);
         // Reading does not reset the values.
-        assert_eq!(turns.longest(), turns.longest());
-        turns.tick(start + 2 * WINDOW);
-        assert_eq!(of(&turns, "stores"), Some(millis(4)));
-        assert_eq!(of(&turns, "command:keys"), None);
-        turns.tick(start + 3 * WINDOW);
-        assert_eq!(of(&turns, "stores"), Some(Duration::ZERO));
-        turns.note(Phase::Stores, millis(6));
-        turns.reset(start + 3 * WINDOW);
-        assert_eq!(of(&turns, "stores"), Some(Duration::ZERO));
+        assert_eq!(timings.longest(), timings.longest());
+        timings.tick(start + 2 * WINDOW);
+        assert_eq!(of(&timings, "stores"), Some(millis(4)));
+        assert_eq!(of(&timings, "command:keys"), None);
+        timings.tick(start + 3 * WINDOW);
+        assert_eq!(of(&timings, "stores"), Some(Duration::ZERO));
+        timings.note(Phase::Stores, millis(6));
+        timings.reset(start + 3 * WINDOW);
+        assert_eq!(of(&timings, "stores"), Some(Duration::ZERO));
     }
 
     #[test]
@@ -261,7 +261,7 @@ mod tests {
 
     /// Merging cores keeps the maximum of each cause.
     #[test]
-    fn longest_turns_merge_by_cause() {
+    fn longest_iterations_merge_by_cause() {
         let (one, other) =
             (LoopTimings::new(Instant::now(), None), LoopTimings::new(Instant::now(), None));
         one.note(Phase::Clients, Duration::from_millis(2));

@@ -12,21 +12,21 @@ use gridkv_storage::LogStats;
 
 use crate::api::handle::Handle;
 use crate::backup::remote::UploadMetrics;
-use crate::runtime::state::Snapshot;
+use crate::runtime::state::CoreMetrics;
 use crate::telemetry::waits::Waits;
 
 /// Metrics summed over all cores.
 pub(crate) struct Totals {
-    pub(crate) all: Snapshot,
-    pub(crate) cores: Vec<Snapshot>,
+    pub(crate) all: CoreMetrics,
+    pub(crate) cores: Vec<CoreMetrics>,
     /// Resident set size after startup in bytes, excluding records.
     pub(crate) startup_bytes: u64,
 }
 
 impl Totals {
     pub(crate) async fn collect(handle: &Handle) -> Result<Self, Error> {
-        let cores = handle.on_all_cores(|stats: &mut Snapshot| std::mem::take(stats)).await?;
-        let mut all = Snapshot::default();
+        let cores = handle.on_all_cores(|stats: &mut CoreMetrics| std::mem::take(stats)).await?;
+        let mut all = CoreMetrics::default();
         for core in &cores {
             all.counters.add(&core.counters);
             all.per_second.add(&core.per_second);
@@ -115,7 +115,7 @@ pub(crate) fn prometheus(handle: &Handle, totals: &Totals, per_core: bool) -> St
         write_log(&mut out, log);
     }
     write_uploads(&mut out, &handle.node().snapshots.uploads().unwrap_or_default());
-    write_turns(&mut out, &totals.all);
+    write_loop_timings(&mut out, &totals.all);
     if per_core {
         write_per_core(&mut out, totals);
     }
@@ -164,7 +164,7 @@ fn write_sums(out: &mut String, totals: &Totals) {
 /// Writes the snapshot upload metrics, which are all 0 if uploads are disabled.
 fn write_uploads(out: &mut String, metrics: &UploadMetrics) {
     let UploadMetrics { sent_count, sent_bytes, failed_count, waiting_count, .. } = *metrics;
-    let (is_failing, newest) = (metrics.trouble().is_some(), metrics.newest_ms / 1_000);
+    let (is_failing, newest) = (metrics.describe_problem().is_some(), metrics.newest_ms / 1_000);
     for (name, kind, help, value) in [
         ("uploads_total", "counter", "Snapshots uploaded and verified.", sent_count),
         ("upload_bytes_total", "counter", "Bytes of uploaded snapshots.", sent_bytes),
@@ -221,7 +221,7 @@ fn write_log(out: &mut String, log: &LogStats) {
 }
 
 /// Writes core utilization, request wait times, and the longest event loop iterations by cause.
-fn write_turns(out: &mut String, all: &Snapshot) {
+fn write_loop_timings(out: &mut String, all: &CoreMetrics) {
     let (busy, longest) = (seconds(all.counters.busy_nanos), &all.longest);
     metric(out, "busy_seconds_total", "counter", "Time that the cores spent working.", busy);
     let name = "wait_seconds_total";
@@ -250,7 +250,7 @@ pub(crate) fn seconds(nanos: u64) -> f64 {
 }
 
 fn write_per_core(out: &mut String, totals: &Totals) {
-    type Value = fn(&Snapshot) -> u64;
+    type Value = fn(&CoreMetrics) -> u64;
     let series: [(&str, &str, &str, Value); 3] = [
         ("core_commands_total", "counter", "Commands started.", |core| core.counters.commands),
         ("core_clients", "gauge", "Connected clients.", |core| core.client_count),

@@ -68,7 +68,7 @@ impl Queues {
 
     /// Adds the waiting time since the previous call to `waits`, and stores the counts at the end
     /// of this iteration, in the order of [`Reason`].
-    pub(crate) fn end_turn(
+    pub(crate) fn end_iteration(
         &mut self,
         now: Instant,
         counts: [usize; REASON_COUNT],
@@ -88,12 +88,12 @@ mod tests {
 
     /// A request waits from the iteration that starts it to the one that completes it.
     #[test]
-    fn wait_spans_first_to_last_turn() {
+    fn wait_spans_first_to_last_iteration() {
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
         let (mut queues, mut waits) = (Queues::new(start), Waits::default());
         for (millis, counts) in [(5, [3, 0, 0, 1]), (7, [1, 0, 0, 1]), (17, [0, 2, 0, 0])] {
-            queues.end_turn(at(millis), counts, &mut waits);
+            queues.end_iteration(at(millis), counts, &mut waits);
         }
         let waited = Waits::REASONS.map(|(_, reason)| waits.get(reason).as_millis());
         assert_eq!(waited, [3 * 2 + 10, 0, 0, 2 + 10]);

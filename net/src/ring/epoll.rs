@@ -170,9 +170,10 @@ impl Epoll {
                 Ok(None)
             }
             Request::Receive(fd) => {
-                let room = buffers.next_free().ok_or(Errno::NOBUFS)?;
-                let (len, _) = rustix::net::recv(borrow(fd), &mut *room, RecvFlags::DONTWAIT)?;
-                let is_full = len == room.len();
+                let free_buffer = buffers.next_free().ok_or(Errno::NOBUFS)?;
+                let (len, _) =
+                    rustix::net::recv(borrow(fd), &mut *free_buffer, RecvFlags::DONTWAIT)?;
+                let is_full = len == free_buffer.len();
                 if len == 0 {
                     return Ok(Some(0));
                 }

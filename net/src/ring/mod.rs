@@ -355,8 +355,8 @@ impl DataRing {
     /// Rearms receives that found no buffer, at most one per free buffer. Each takes a buffer
     /// immediately if its client has sent data, and would fail again if none were left.
     fn arm_starved(&mut self) {
-        let mut room = self.buffers.free_count();
-        while room > 0
+        let mut buffers_left = self.buffers.free_count();
+        while buffers_left > 0
             && let Some(id) = self.starved.pop_front()
         {
             let Some(connection) = self.connections.get(id) else { continue };
@@ -366,7 +366,7 @@ impl DataRing {
             connection.receiving = Receiving::Paused;
             if connection.wants_input && !connection.closing {
                 self.arm(id);
-                room -= 1;
+                buffers_left -= 1;
             }
         }
     }

@@ -214,7 +214,11 @@ fn accepted_records_include_tombstones(open: Open<'_>) {
     let mortal = Some((version(1), Some(b"v".to_vec()), Some(expires_at)));
     assert_eq!(accepted_of(&mut *store, b"k"), mortal);
     assert_eq!(get(&mut *store, b"k", expires_at), Lookup::Absent);
-    assert_eq!(accepted_of(&mut *store, b"k"), mortal, "regardless of which reader finds it expired");
+    assert_eq!(
+        accepted_of(&mut *store, b"k"),
+        mortal,
+        "regardless of which reader finds it expired"
+    );
     let late = Mutation { expires_at: Some(START), ..set(b"late", b"v", 1) };
     apply(&mut *store, &late, expires_at);
     let late = Some((version(1), Some(b"v".to_vec()), Some(START)));

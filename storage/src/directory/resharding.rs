@@ -81,7 +81,7 @@ fn rename(from: &Path, to: &Path) -> Result<(), DirectoryError> {
 fn remove(path: &Path) -> Result<(), DirectoryError> {
     match path
         .try_exists()
-        .and_then(|is_there| if is_there { std::fs::remove_dir_all(path) } else { Ok(()) })
+        .and_then(|is_present| if is_present { std::fs::remove_dir_all(path) } else { Ok(()) })
     {
         Err(reason) if reason.kind() != ErrorKind::NotFound => Err(io("remove", path)(reason)),
         _ => Ok(()),
@@ -97,7 +97,7 @@ mod tests {
     }
 
     /// Creates a data directory in which each shard has one file containing `text`.
-    fn made(path: &Path, shard_count: u16, text: &str) {
+    fn create_with_text(path: &Path, shard_count: u16, text: &str) {
         let directory = Directory::create(path, &new(shard_count)).unwrap();
         (0..shard_count)
             .for_each(|it| std::fs::write(directory.shard(it).join("log"), text).unwrap());
@@ -113,8 +113,8 @@ mod tests {
         for done_count in 0..=9 {
             let place = tempfile::tempdir().unwrap();
             let (path, complete) = (place.path(), place.path().join(COMPLETE));
-            made(path, 2, "old");
-            made(&path.join(IN_PROGRESS), 3, "new");
+            create_with_text(path, 2, "old");
+            create_with_text(&path.join(IN_PROGRESS), 3, "new");
             let mut steps = vec![(Some(path.join(IN_PROGRESS)), complete.clone())];
             for index in 0..3 {
                 steps.push((None, shard(path, index)));
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn failed_resharding_changes_nothing() {
         let place = tempfile::tempdir().unwrap();
-        made(place.path(), 1, "old");
+        create_with_text(place.path(), 1, "old");
         let mut directory = Directory::open(place.path()).unwrap();
         let refuse = |_: &Directory, to: &Directory| {
             Err(DirectoryError::Cancelled { path: to.path.clone() })

@@ -81,7 +81,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Visits mutations in token order.
-    pub(super) fn walk_mutations(
+    pub(super) fn scan_mutations(
         &mut self,
         from: Token,
         budget: usize,
@@ -109,7 +109,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Visits tokens and versions from the index, in token order.
-    pub(super) fn walk_index(
+    pub(super) fn scan_index(
         &self,
         Stretch { first: from, last: to }: Stretch,
         budget: usize,

@@ -343,8 +343,8 @@ impl<D: Disk> FileStorage<D> {
         let percent = if is_load_light { DEAD_PERCENT_LIGHT } else { DEAD_PERCENT_BUSY };
         let is_short = dead * 100 > kept_total * percent;
         // If compaction falls behind, clients may write only as much as it has read.
-        let is_behind = dead > kept_total * DEAD_PERCENT_MAX / 100 + 8 * segment_bytes;
-        self.log.set_credit(is_behind.then_some(CREDIT_BYTES));
+        let is_lagging = dead > kept_total * DEAD_PERCENT_MAX / 100 + 8 * segment_bytes;
+        self.log.set_credit(is_lagging.then_some(CREDIT_BYTES));
         // If many tombstones are retained only because older files exist, compact the oldest file
         // regardless of its dead data. This does not help if an even older file is corrupt, because
         // that file and the tombstones are kept.

@@ -429,13 +429,13 @@ mod tests {
     fn waiters_for_space_retry_in_bounded_batches() {
         let mut reads = Reads::default();
         let waiting: Vec<Ticket> = (0..600).map(|_| reads.wait_for_space()).collect();
-        let mut told = Vec::new();
+        let mut completed = Vec::new();
         for count in [WAKE_COUNT_MAX, 2 * WAKE_COUNT_MAX, 600] {
             assert!(reads.has_space_waiters());
             reads.wake_space_waiters();
-            told.extend(std::iter::from_fn(|| reads.poll_ready()).map(|(ticket, _)| ticket));
-            assert_eq!(told.len(), count);
+            completed.extend(std::iter::from_fn(|| reads.poll_ready()).map(|(ticket, _)| ticket));
+            assert_eq!(completed.len(), count);
         }
-        assert_eq!((told, reads.has_space_waiters()), (waiting, false));
+        assert_eq!((completed, reads.has_space_waiters()), (waiting, false));
     }
 }

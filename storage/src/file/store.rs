@@ -402,7 +402,7 @@ impl<D: Disk> Replicable for FileStorage<D> {
         wants: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>> {
-        self.walk_mutations(from, budget, wants, visit)
+        self.scan_mutations(from, budget, wants, visit)
     }
 
     fn walk_versions(
@@ -411,7 +411,7 @@ impl<D: Disk> Replicable for FileStorage<D> {
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
-        self.walk_index(span, budget, visit)
+        self.scan_index(span, budget, visit)
     }
 
     fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {

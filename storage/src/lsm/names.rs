@@ -71,7 +71,7 @@ impl Listings {
 }
 
 impl LsmStorage {
-    pub(super) fn walk_names(
+    pub(super) fn scan_names(
         &mut self,
         range: &KeyRange,
         budget: usize,

@@ -64,10 +64,10 @@ impl LsmStorage {
         }
         let (mut found, mut examined, mut value_bytes) = (Vec::new(), 0, 0);
         let mut last_seen = None;
-        let mut in_tree = InTree::new(&self.trees, first, last);
+        let mut tree_cursor = TreeCursor::new(&self.trees, first, last);
         let mut resident = self.resident.range(first..=last).peekable();
         loop {
-            let next = [in_tree.token()?, resident.peek().map(|(token, _)| *token)];
+            let next = [tree_cursor.token()?, resident.peek().map(|(token, _)| *token)];
             let Some(token) = next.into_iter().flatten().min() else { return Ok((found, None)) };
             let stop = Token(token.0 & !(CURSOR_ALIGNMENT - 1));
             if (examined >= budget.max(1) || value_bytes >= STEP_BYTES_MAX)
@@ -78,10 +78,10 @@ impl LsmStorage {
             last_seen = Some(token);
             let entries = resident.next_if(|(it, _)| *it == token).map_or(&[][..], |(_, it)| it);
             let begin = found.len();
-            while let Some(record) = in_tree.take(token)? {
+            while let Some(record) = tree_cursor.take(token)? {
                 examined += 1;
-                let is_old = entries.iter().any(|entry| *entry.key == *record.key());
-                if !is_old {
+                let is_superseded = entries.iter().any(|entry| *entry.key == *record.key());
+                if !is_superseded {
                     found.push(record);
                 }
             }
@@ -93,14 +93,14 @@ impl LsmStorage {
             }
             // Few keys share a token, so this sort is cheap.
             found[begin..].sort_by(|one, other| one.key().cmp(other.key()));
-            let apart =
+            let separated =
                 found[begin..].iter().map(ScannedRecord::known).filter(RecordMeta::is_separated);
-            value_bytes += apart.filter_map(|known| known.value_len).sum::<usize>();
+            value_bytes += separated.filter_map(|known| known.value_len).sum::<usize>();
         }
     }
 
     /// Like [`LsmStorage::scan`], but first has a reader thread fetch the blocks into the cache.
-    pub(super) fn walk_cached(
+    pub(super) fn scan_cached(
         &mut self,
         from: Token,
         budget: usize,
@@ -175,12 +175,12 @@ fn read(tree_key: &[u8], record: Slice) -> fjall::Result<ScannedRecord> {
 }
 
 /// Iterates over the tree's records in a token range.
-struct InTree {
+struct TreeCursor {
     records: fjall::Iter,
     next: Option<ScannedRecord>,
 }
 
-impl InTree {
+impl TreeCursor {
     fn new(trees: &Trees, first: Token, last: Token) -> Self {
         let begin = first.0.to_be_bytes().to_vec();
         let records = match last.next() {

@@ -315,7 +315,7 @@ impl Replicable for LsmStorage {
         wants: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>> {
-        let (mut found, next) = match self.walk_cached(from, budget) {
+        let (mut found, next) = match self.scan_cached(from, budget) {
             Step::Done(found) => found,
             Step::Loading(ticket) => return Step::Loading(ticket),
         };
@@ -379,7 +379,7 @@ impl Keyspace for LsmStorage {
         now: WallTime,
         visit: &mut dyn FnMut(Entry<'_>),
     ) -> Step<Option<Token>> {
-        let (found, next) = match self.walk_cached(from, budget) {
+        let (found, next) = match self.scan_cached(from, budget) {
             Step::Done(found) => found,
             Step::Loading(ticket) => return Step::Loading(ticket),
         };
@@ -394,7 +394,7 @@ impl Keyspace for LsmStorage {
         now: WallTime,
         visit: &mut dyn FnMut(&[u8]),
     ) -> Option<Step<Option<Vec<u8>>>> {
-        Some(self.walk_names(range, budget, now, visit))
+        Some(self.scan_names(range, budget, now, visit))
     }
 
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {
@@ -435,7 +435,7 @@ impl Keyspace for LsmStorage {
             let (first, last) = (self.range.first().0, self.range.last().0);
             Draw { from: Token(self.rng.u64(first..=last)), examined: 0 }
         });
-        let (mut found, next) = match self.walk_cached(draw.from, DRAW_COUNT) {
+        let (mut found, next) = match self.scan_cached(draw.from, DRAW_COUNT) {
             Step::Done(found) => found,
             Step::Loading(ticket) => {
                 self.keep_draw(draw);

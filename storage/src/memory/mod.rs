@@ -204,7 +204,7 @@ impl MemoryStorage {
     }
 
     /// Visits the items of a token range, and returns the token at which to resume.
-    fn walk_items(
+    fn scan_items(
         &self,
         Stretch { first: from, last: to }: Stretch,
         budget: usize,
@@ -517,7 +517,7 @@ impl Replicable for MemoryStorage {
         wants: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>> {
-        Step::Done(self.walk_items(
+        Step::Done(self.scan_items(
             Stretch { first: from, last: Token::MAX },
             budget,
             &mut |token, item| {
@@ -534,7 +534,7 @@ impl Replicable for MemoryStorage {
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
-        self.walk_items(span, budget, &mut |token, item| {
+        self.scan_items(span, budget, &mut |token, item| {
             if token <= span.last {
                 visit(token, item.version());
             }
@@ -543,7 +543,7 @@ impl Replicable for MemoryStorage {
 
     fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
         let mut keys: Vec<(Token, Vec<u8>)> = Vec::new();
-        let next = self.walk_items(Stretch { first, last }, budget, &mut |token, item| {
+        let next = self.scan_items(Stretch { first, last }, budget, &mut |token, item| {
             if token <= last {
                 keys.push((token, item.key().to_vec()));
             }
@@ -556,7 +556,7 @@ impl Replicable for MemoryStorage {
 
     fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
         let mut keys: Vec<(Token, Vec<u8>)> = Vec::new();
-        let next = self.walk_items(
+        let next = self.scan_items(
             Stretch { first: from, last: Token::MAX },
             budget,
             &mut |token, item| {
@@ -591,7 +591,7 @@ impl Keyspace for MemoryStorage {
         now: WallTime,
         visit: &mut dyn FnMut(Entry<'_>),
     ) -> Step<Option<Token>> {
-        Step::Done(self.walk_items(
+        Step::Done(self.scan_items(
             Stretch { first: from, last: Token::MAX },
             budget,
             &mut |token, item| {

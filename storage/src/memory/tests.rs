@@ -59,7 +59,7 @@ enum Step {
     Clear {
         age: u64,
     },
-    Walk {
+    Scan {
         budget: usize,
     },
 }
@@ -77,7 +77,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0_u64..100).prop_map(|ms| Step::Advance { ms }),
         1 => Just(Step::Collect),
         1 => (0_u64..3_000).prop_map(|age| Step::Clear { age }),
-        2 => (0_usize..5_000).prop_map(|budget| Step::Walk { budget }),
+        2 => (0_usize..5_000).prop_map(|budget| Step::Scan { budget }),
     ]
 }
 
@@ -211,7 +211,7 @@ impl Pair {
                 self.model.clear(version);
                 self.store.clear(version).unwrap();
             }
-            Step::Walk { budget } => self.walk(budget),
+            Step::Scan { budget } => self.walk(budget),
         }
         self.check();
     }
@@ -392,12 +392,12 @@ fn idle_core_frees_a_cleared_store_incrementally() {
     }
     assert_eq!(store.turn_due_at(), None);
     store.clear(Version { timestamp: Timestamp(1), node: NodeId(u16::MAX) }).unwrap();
-    let mut turns = 0;
+    let mut ticks = 0;
     while store.turn_due_at().is_some() {
         store.turn(Instant::ZERO);
-        turns += 1;
+        ticks += 1;
     }
-    assert!((10..200).contains(&turns), "{turns} ticks");
+    assert!((10..200).contains(&ticks), "{ticks} ticks");
     assert_eq!(store.stats().memory_bytes, empty);
 }
 
@@ -413,8 +413,8 @@ fn scan_is_clamped_to_the_range() {
     let scan_all = store.walk(Token::MIN, usize::MAX, START, &mut |_| count += 1);
     assert_eq!(scan_all, crate::Step::Done(None));
     assert_eq!(count, records.len());
-    let behind = store.walk(Token::MAX, usize::MAX, START, &mut |_| panic!("behind"));
-    assert_eq!(behind, crate::Step::Done(None));
+    let past_end = store.walk(Token::MAX, usize::MAX, START, &mut |_| panic!("behind"));
+    assert_eq!(past_end, crate::Step::Done(None));
 }
 
 #[test]

@@ -397,7 +397,7 @@ impl<S> Replicated<S> {
             return Ok((answer, None));
         }
         let mut wait_reason = None;
-        let is_recovering = context.replica_state == ReplicaState::Behind;
+        let is_recovering = context.replica_state == ReplicaState::Recovering;
         let mut view = View {
             store: &mut *self.store,
             now: context.wall,

@@ -67,8 +67,8 @@ fn outside_positions_are_overrun_or_end() {
     let mut bytes = AlignedVec::new();
     let oldest = Sequence::FIRST;
     assert_eq!(reader.read(Sequence(0), &mut bytes), Read::Overrun { oldest });
-    for behind in [2, 3, u64::MAX] {
-        assert_eq!(reader.read(Sequence(behind), &mut bytes), Read::End);
+    for past_end in [2, 3, u64::MAX] {
+        assert_eq!(reader.read(Sequence(past_end), &mut bytes), Read::End);
     }
 }
 

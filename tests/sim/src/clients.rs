@@ -201,7 +201,7 @@ impl Clients {
 impl World {
     pub(super) fn begin_clients(&mut self) {
         self.clients.is_on = true;
-        self.after(Duration::ZERO, Event::Walk);
+        self.after(Duration::ZERO, Event::Scan);
         for client in 0..self.options.client_count {
             let pause = self.clients.think();
             self.after(pause, Event::Client(client));

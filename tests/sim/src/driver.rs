@@ -419,7 +419,7 @@ impl Core {
             }
             core_forwarding::Mail::Steps(steps) => self.core.take_steps(steps),
         }
-        self.turn_machine(now);
+        self.run_machine_iteration(now);
     }
 
     /// Sets the state of the cluster.
@@ -513,10 +513,10 @@ impl Core {
     /// Runs one event loop iteration, including the stores' work. Call it after all other events.
     pub(crate) fn run_iteration(&mut self, now: Now) {
         self.core.shards.set_now(now.wall);
-        self.turn_machine(now);
+        self.run_machine_iteration(now);
         self.core.collect_expired(now, EXPIRY_BUDGET);
         self.core.run_iteration(now);
-        self.turn_machine(now);
+        self.run_machine_iteration(now);
     }
 
     /// Sets the shards' current time for events that precede the next iteration.
@@ -536,7 +536,7 @@ impl Core {
         self.effects.pop_front()
     }
 
-    fn turn_machine(&mut self, now: Now) {
+    fn run_machine_iteration(&mut self, now: Now) {
         self.shared_reads.step(&mut self.core);
         while self.with_replication(|it, shards| it.run_iteration(now, shards)) {
             self.drain();

@@ -42,8 +42,8 @@ impl World {
         let of_key = |key| {
             let flushes = properties::flushes(self, key);
             let operations = operations.iter().filter(|it| it.key == key);
-            let agreed = operations.filter(|it| it.level == Level::Linearizable);
-            (format!("key-{key}"), text(&agreed.chain(&flushes).collect::<Vec<_>>()))
+            let linearizable = operations.filter(|it| it.level == Level::Linearizable);
+            (format!("key-{key}"), text(&linearizable.chain(&flushes).collect::<Vec<_>>()))
         };
         keys.map(of_key).collect()
     }

@@ -105,7 +105,7 @@ impl World {
         // All acknowledged writes must still survive the forced removal.
         let is_doubted = |node: &u16| self.loss_tracker.open().all(|(_, lost)| lost.0 != *node);
         let accepts_loss =
-            !self.options.is_within_tolerance || newest.behind.iter().any(is_doubted);
+            !self.options.is_within_tolerance || newest.recovering.iter().any(is_doubted);
         for id in orphans {
             self.trace.say(self.now, || format!("operator removes {id:?}, whose machine is gone"));
             let now = self.node_now(at);

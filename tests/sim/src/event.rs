@@ -63,7 +63,7 @@ pub(super) enum Event {
     /// The cluster-wide backup takes its next step.
     Backup,
     /// The scan of all keys takes its next step.
-    Walk,
+    Scan,
     Start(usize),
     Resume(usize),
     /// A fault begins.
@@ -87,7 +87,7 @@ impl Event {
             Self::WriteLate(node) => Some(node),
             Self::Client(_) | Self::Start(_) | Self::Resume(_) | Self::ReadAtExpiry(_) => None,
             Self::ReadAtHolders(_) => None,
-            Self::Fault(_) | Self::Heal(_) | Self::Operator | Self::Backup | Self::Walk => None,
+            Self::Fault(_) | Self::Heal(_) | Self::Operator | Self::Backup | Self::Scan => None,
         }
     }
 }

@@ -65,6 +65,7 @@ mod roll_back;
 mod rot;
 pub mod scale;
 mod scans;
+mod scheduling;
 #[cfg(test)]
 mod seeds;
 mod shared_reads;
@@ -75,7 +76,6 @@ mod stream;
 pub mod swim;
 mod trace;
 mod trouble;
-mod turns;
 mod world;
 
 use std::io::Write;

@@ -253,8 +253,8 @@ fn open_stores(
             None => Ok(store::in_memory(shard, seed)),
             Some(disk) => {
                 let how = (options.cache_bytes_max, options.durability);
-                let may_lack = node.is_rotten || disk.faults().read_failure > 0.0;
-                store::on_disk(shard, disk.clone(), how, seed, (now, may_lack))
+                let may_lose_records = node.is_rotten || disk.faults().read_failure > 0.0;
+                store::on_disk(shard, disk.clone(), how, seed, (now, may_lose_records))
             }
         }
     };

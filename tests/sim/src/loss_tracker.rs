@@ -151,8 +151,8 @@ impl World {
         let it = &self.nodes[node];
         let Some(process) = it.process.as_ref().filter(|_| !it.is_rotten) else { return };
         let Some(own) = process.own().filter(|_| self.loss_tracker.is_open(node)) else { return };
-        let is_behind = process.topology().is_none_or(|it| it.behind.contains(&own.0));
-        if process.replica_state() == ReplicaState::Serving && !is_behind {
+        let is_recovering = process.topology().is_none_or(|it| it.recovering.contains(&own.0));
+        if process.replica_state() == ReplicaState::Serving && !is_recovering {
             self.loss_tracker.heal(self.now, node, Some(own));
         }
     }

@@ -56,8 +56,8 @@ impl World {
         assert!(self.run_until(MAJORITY_MAX, do_serve), "a majority does not serve: {chosen:?}");
         let keys = self.options.key_count.min(KEY_COUNT_MAX);
         for key in 0..keys {
-            let agreed = self.clients.classes[key].uses_consensus();
-            let level = if agreed { Level::Linearizable } else { Level::Quorum };
+            let is_linearizable = self.clients.classes[key].uses_consensus();
+            let level = if is_linearizable { Level::Linearizable } else { Level::Quorum };
             self.attempt((&chosen, TRY_COUNT), key, Kind::Read, level);
         }
         for key in self.options.key_count..self.options.key_count + 3 {

@@ -516,7 +516,7 @@ impl Process {
                 self.on_item(now, core, item);
             }
             for core in 0..self.cores.len() {
-                self.turn_core(now, core);
+                self.run_core_iteration(now, core);
             }
             while let Some((core, unsent)) = self.unsent.pop_front() {
                 has_done = true;
@@ -554,7 +554,10 @@ impl Process {
             Item::State(state) => {
                 if self.is_joining && self.cores[core].state().is_none() {
                     for (_, store) in self.cores[core].stores_mut() {
-                        assert!(store.rekey(state.placement.token_key()), "a joining node has keys");
+                        assert!(
+                            store.rekey(state.placement.token_key()),
+                            "a joining node has keys"
+                        );
                     }
                 }
                 self.core_mut(core).on_state(now, *state);
@@ -595,7 +598,7 @@ impl Process {
 
     /// Runs one event loop iteration of a core, unless the core is idle. Most events concern only
     /// one core of one node.
-    fn turn_core(&mut self, now: Now, core: usize) {
+    fn run_core_iteration(&mut self, now: Now, core: usize) {
         if !self.rests[core].is_over(now.at) {
             return self.cores[core].set_now(now);
         }

@@ -20,7 +20,8 @@ impl World {
         let mut rng = stream(self.options.seed, "rot");
         let node = self.rotten().unwrap_or_else(|| rng.usize(..self.nodes.len()));
         let it = &self.nodes[node];
-        if rng.u8(..3) == 0 && !it.disks.is_empty() && self.has_other_copies() && !self.is_wild() {
+        if rng.u8(..3) == 0 && !it.disks.is_empty() && self.has_other_replicas() && !self.is_wild()
+        {
             if self.may_lose(node) && rng.bool() {
                 self.stop(node, false);
                 self.rot_at_rest(node, &mut rng);
@@ -85,7 +86,7 @@ impl World {
     }
 
     /// Returns `true` if every slot has at least two replicas.
-    fn has_other_copies(&self) -> bool {
+    fn has_other_replicas(&self) -> bool {
         let newest = self.running().filter_map(|(_, it)| it.topology()).max_by_key(|it| it.epoch);
         newest.is_some_and(|it| it.slots.iter().all(|run| run.present.len() > 1))
     }

@@ -66,7 +66,7 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
     let topology = settled(&world, count);
     let kept = consensus::durable_state_of(&topology);
     world.nodes[..count].iter_mut().for_each(|node| node.kept = Some(kept.clone()));
-    world.assume_agreed(topology);
+    world.assume_committed(topology);
     let starts = step(&mut world, count, |world| {
         for node in 0..count {
             let delay = world.network.up_to(Duration::from_secs(1));

@@ -20,22 +20,22 @@ use super::world::World;
 
 /// A scan from the first token to the last.
 #[derive(Debug)]
-pub(super) struct Walk {
+pub(super) struct Scan {
     pub(super) begun: Instant,
     pub(super) ended: Instant,
     pub(super) shown: Vec<Candidate>,
 }
 
-pub(super) struct Walks {
+pub(super) struct Scans {
     rng: Rng,
-    pub(super) done: Vec<Walk>,
+    pub(super) done: Vec<Scan>,
     /// The scan in progress, and the token at which its next step starts.
-    in_progress: Option<(Walk, Token)>,
+    in_progress: Option<(Scan, Token)>,
     /// The step in progress, and the node that coordinates it.
     step: Option<(usize, ReplicatedStep)>,
 }
 
-impl Walks {
+impl Scans {
     pub(super) fn new(seed: u64) -> Self {
         Self { rng: stream(seed, "walks"), done: Vec::new(), in_progress: None, step: None }
     }
@@ -49,28 +49,29 @@ impl World {
             return;
         }
         // Occasionally model a call that waits for a timeout.
-        let millis_max = if self.walks.rng.u8(..16) == 0 { 1_000 } else { 30 };
-        let pause = Duration::from_millis(self.walks.rng.u64(1..millis_max));
-        self.after(pause, Event::Walk);
-        let new = || (Walk { begun: self.now, ended: self.now, shown: Vec::new() }, Token::MIN);
-        let (mut current, mut from) = self.walks.in_progress.take().unwrap_or_else(new);
-        if let Some((node, mut step)) = self.walks.step.take().or_else(|| self.begin_step(from)) {
+        let millis_max = if self.key_scans.rng.u8(..16) == 0 { 1_000 } else { 30 };
+        let pause = Duration::from_millis(self.key_scans.rng.u64(1..millis_max));
+        self.after(pause, Event::Scan);
+        let new = || (Scan { begun: self.now, ended: self.now, shown: Vec::new() }, Token::MIN);
+        let (mut current, mut from) = self.key_scans.in_progress.take().unwrap_or_else(new);
+        if let Some((node, mut step)) = self.key_scans.step.take().or_else(|| self.begin_step(from))
+        {
             if let Some((member, call)) = step.poll_call() {
-                if let Some(answer) = self.answer_walk(node, member, &call) {
+                if let Some(answer) = self.answer_scan(node, member, &call) {
                     step.on_answer(member, answer);
                 }
-                self.walks.step = Some((node, step));
+                self.key_scans.step = Some((node, step));
             } else if self.cluster_state(node).is_some_and(|state| !step.is_outdated(state))
                 && let Ok((shown, next)) = step.finish(|_| true)
             {
                 current.shown.extend(shown);
                 let Some((next, _)) = next else {
-                    return self.walks.done.push(Walk { ended: self.now, ..current });
+                    return self.key_scans.done.push(Scan { ended: self.now, ..current });
                 };
                 from = next;
             }
         }
-        self.walks.in_progress = Some((current, from));
+        self.key_scans.in_progress = Some((current, from));
     }
 
     /// Returns a node's view of the cluster state, or `None` if the node is stopped or paused.
@@ -79,15 +80,15 @@ impl World {
     }
 
     fn begin_step(&mut self, from: Token) -> Option<(usize, ReplicatedStep)> {
-        let node = self.walks.rng.usize(..self.nodes.len());
+        let node = self.key_scans.rng.usize(..self.nodes.len());
         let state = self.cluster_state(node)?.clone();
         let (quorums, budget) =
-            (Quorums { write: None, read: None }, self.walks.rng.usize(16..512));
+            (Quorums { write: None, read: None }, self.key_scans.rng.usize(16..512));
         Some((node, ReplicatedStep::by_token(state, quorums, from, budget, |_| true)))
     }
 
-    fn answer_walk(&mut self, asker: usize, member: NodeId, call: &Call) -> Option<CallReply> {
-        let &Call::Walk { from, to, budget } = call else { unreachable!("scans use tokens") };
+    fn answer_scan(&mut self, asker: usize, member: NodeId, call: &Call) -> Option<CallReply> {
+        let &Call::Scan { from, to, budget } = call else { unreachable!("scans use tokens") };
         let (node, _) = self.running().find(|(_, process)| process.own() == Some(member))?;
         if self.nodes[node].is_paused || self.network.is_cut(asker, node) {
             return None;

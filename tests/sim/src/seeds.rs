@@ -40,7 +40,9 @@ fn run_all(
     let sum = Mutex::new((Report::default(), 0));
     let work = || {
         while failed.lock().expect("the mutex is not poisoned").is_none() {
-            let Some(seed) = seeds.lock().expect("the mutex is not poisoned").next() else { return };
+            let Some(seed) = seeds.lock().expect("the mutex is not poisoned").next() else {
+                return;
+            };
             match run(seed) {
                 Ok(done) => {
                     let mut sum = sum.lock().expect("the mutex is not poisoned");
@@ -57,7 +59,8 @@ fn run_all(
             scope.spawn(work);
         }
     });
-    if let Some(Failure { seed, reason }) = failed.into_inner().expect("the mutex is not poisoned") {
+    if let Some(Failure { seed, reason }) = failed.into_inner().expect("the mutex is not poisoned")
+    {
         panic!("seed {seed:#x}: {reason}");
     }
     sum.into_inner().expect("the mutex is not poisoned")

@@ -40,7 +40,7 @@ use super::report::Report;
 use super::stream::stream;
 use super::trace::Trace;
 use super::trouble::{Heal, Trouble};
-use crate::scans::Walks;
+use crate::scans::Scans;
 
 /// Wall clock time at the start of a run, in milliseconds since the Unix epoch.
 pub(super) const WALL_START: u64 = 1_700_000_000_000;
@@ -127,7 +127,7 @@ pub(super) struct World {
     pub(super) ledger: Ledger,
     pub(super) trouble: Trouble,
     pub(super) backups: Backups,
-    pub(super) walks: Walks,
+    pub(super) key_scans: Scans,
     /// The departure in progress.
     pub(super) departure: Option<Departure>,
     /// The nodes of the majority that is currently being tested on its own.
@@ -154,7 +154,7 @@ impl World {
             ledger: Ledger::default(),
             trouble: Trouble::new(&options),
             backups: Backups::default(),
-            walks: Walks::new(options.seed),
+            key_scans: Scans::new(options.seed),
             departure: None,
             majority: Vec::new(),
             loss_tracker: LossTracker::default(),
@@ -247,7 +247,7 @@ impl World {
             Event::ReadAtExpiry(key) => self.read_at_expiry(key),
             Event::ReadAtHolders(key) => self.read_at_holders(key),
             Event::Backup => self.advance_backup(),
-            Event::Walk => self.advance_scan(),
+            Event::Scan => self.advance_scan(),
             Event::Start(node) => self.start(node),
             Event::Resume(node) => self.resume(node),
             Event::Fault(fault) => self.on_fault(fault),

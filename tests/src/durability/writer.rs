@@ -93,7 +93,7 @@ pub fn write_until_cut(load: &Load, ledger: &mut Ledger, mut rng: Rng) -> Result
                     written.acknowledged_count += 1;
                 }
                 Outstanding::Read { client, key } => {
-                    written.seen.extend(look(client, key, &reply)?)
+                    written.seen.extend(check_read(client, key, &reply)?)
                 }
             }
         }
@@ -119,7 +119,7 @@ fn pipeline(load: &Load, ledger: &mut Ledger, rng: &mut Rng) -> (Vec<u8>, Vec<Ou
 }
 
 /// Checks the reply to a `GET` of another client's key, and returns the write that it contains.
-fn look(client: u16, key: usize, reply: &Value) -> Result<Option<Seen>, String> {
+fn check_read(client: u16, key: usize, reply: &Value) -> Result<Option<Seen>, String> {
     let name = || String::from_utf8_lossy(&key_name(client, key)).into_owned();
     match reply {
         Value::Null => Ok(None),

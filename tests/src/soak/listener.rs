@@ -82,7 +82,9 @@ impl Listener {
             let (moves, serial) = (board.notes().moves, self.serial.to_string());
             let words =
                 if self.rng.bool() { vec!["INCR", &name] } else { vec!["SET", &name, &serial] };
-            if let CallOutcome::Value(_) = board.ask(&mut self.caller, "client-side caches", &[words])? {
+            if let CallOutcome::Value(_) =
+                board.ask(&mut self.caller, "client-side caches", &[words])?
+            {
                 let debt = Debt { since: Instant::now(), moves };
                 subscription
                     .debts

@@ -164,12 +164,12 @@ pub(crate) fn check_cross_node_reads(cluster: &mut Cluster) {
         assert_eq!(one.ask(&format!("SET few:{number} {number}")), ok());
         assert_eq!(all.ask(&format!("GET few:{number}")), bulk(number.to_string()));
     }
-    walk(cluster);
+    scan_all(cluster);
 }
 
 /// Checks that `SCAN` on every node returns each key once, and that `RANDOMKEY` returns one of
 /// them.
-fn walk(cluster: &mut Cluster) {
+fn scan_all(cluster: &mut Cluster) {
     for member in &mut cluster.members {
         let mut client = member.connect();
         let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());

@@ -37,7 +37,9 @@ fn full_cluster_reports_it_and_restarts() {
 
     let mut client = cluster.members[1].connect_at("all");
     client.ask_all((0..400).map(|number| format!("DEL key{number}")));
-    until("there is free space again", || cluster.members[0].program().page("/readyz/writes").0 == 200);
+    until("there is free space again", || {
+        cluster.members[0].program().page("/readyz/writes").0 == 200
+    });
     assert!(repair(&mut cluster, 0).status.success());
     assert_eq!(client.say(&format!("EXISTS {refused}")), client.say("EXISTS absent"));
     assert_eq!(client.ask("SET new value"), ok());
@@ -61,8 +63,9 @@ fn expired_keys_are_collected_without_periodic_repair() {
         let mut status = member.status();
         for _ in 0..60 {
             let epoch = status["epoch"].clone();
-            status = member
-                .wait_for_status("tombstone garbage collection continues", |it| it["epoch"] != epoch || is_empty(it));
+            status = member.wait_for_status("tombstone garbage collection continues", |it| {
+                it["epoch"] != epoch || is_empty(it)
+            });
         }
         assert!(is_empty(&status), "{status}");
     }

@@ -72,8 +72,8 @@ fn transport_mismatch_is_reported() {
             }
         }
         cluster.members[other].launch();
-        let told = cluster.members[0].wait_for_log(&[line, "`transport` must be the same"]);
-        assert!(told.contains("WARN"), "{told}");
+        let logged = cluster.members[0].wait_for_log(&[line, "`transport` must be the same"]);
+        assert!(logged.contains("WARN"), "{logged}");
     }
 }
 

@@ -150,9 +150,9 @@ fn corrupt_snapshot_does_not_replace_intact_one() {
     let path = text(&client.ask("GRIDKV SNAPSHOT auto-2"));
     assert!(corrupt(path.as_ref(), b"fragile"));
     remote.set_fault("");
-    let told = "DEGRADED: snapshot auto-2 was uploaded with damaged records";
+    let reported = "DEGRADED: snapshot auto-2 was uploaded with damaged records";
     until("it is sent", || {
-        health(&node).starts_with(told) && has_metric(&node, "uploads_waiting 0")
+        health(&node).starts_with(reported) && has_metric(&node, "uploads_waiting 0")
     });
     assert_eq!(remote.names(), ["auto-1", "auto-2"]);
     let restored = remote.restore("latest", "new", &[]);
@@ -175,8 +175,8 @@ fn upload_command_is_hidden_from_clients() {
     assert!(line.to_string().contains("no entry for ***, ."), "{line}");
     let config = run(command(&["config", "--snapshot-to", &remote.target])).out;
     let cmdline = format!("{:?}", client.ask("CONFIG GET *"));
-    let told = [node.lines.join("\n"), health(&node), config, cmdline];
-    assert!(told.iter().all(|it| !it.is_empty() && !it.contains(SECRET)), "{told:?}");
+    let reported = [node.lines.join("\n"), health(&node), config, cmdline];
+    assert!(reported.iter().all(|it| !it.is_empty() && !it.contains(SECRET)), "{reported:?}");
 
     remote.set_fault("touch hangs; sleep 9999");
     until("it is tried again", || remote.path("hangs").exists());

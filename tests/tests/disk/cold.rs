@@ -66,8 +66,8 @@ fn scan_stops_when_its_client_disconnects() {
     until("it reads", || !control.reads().is_empty());
     assert_eq!(other.call(&["CLIENT", "KILL", "ID", &id.to_string()]), Value::Integer(1));
     let store = node.engine.handle().blocking();
-    let mut walk = store.keys().unwrap();
-    let ended = std::thread::spawn(move || drop(walk.next()));
+    let mut scan = store.keys().unwrap();
+    let ended = std::thread::spawn(move || drop(scan.next()));
     keys.iter().for_each(|key| control.read(key));
     ended.join().unwrap();
     assert_eq!(other.ask("PING"), Value::Simple(b"PONG".to_vec()));

@@ -307,7 +307,7 @@ fn flush_waits_for_every_log() {
         control.fill_log_of(last_of_first_core);
         control.hold_commits_of(last_of_first_core.saturating_sub(2));
         client.send(&["FLUSHALL"]);
-        until("a shard is at capacity", || control.waiting_for_room() == 1);
+        until("a shard is at capacity", || control.capacity_waiter_count() == 1);
         wait_for_cores(&node);
         assert!(client.has_no_input());
         // The other shards are already empty. Later writes to them are not affected by the flush.
@@ -317,7 +317,7 @@ fn flush_waits_for_every_log() {
             other.send(&["SET", key, "later"]);
         }
         assert_eq!(looking.call(&["EXISTS", &full]), Value::Integer(1));
-        control.make_room();
+        control.free_capacity();
         wait_for_cores(&node);
         assert!(client.has_no_input(), "it is not durable yet");
         control.commit();

@@ -47,7 +47,10 @@ fn local_core_shares_keys_with_other_threads() {
             });
             while local.with(&key, |shard| length(shard, &key)) != Ok(Ok(Some(5))) {
                 let must_go_on = core.poll().unwrap().is_zero();
-                assert!(must_go_on || wants_poll(&core, Duration::from_secs(20)), "it is not notified");
+                assert!(
+                    must_go_on || wants_poll(&core, Duration::from_secs(20)),
+                    "it is not notified"
+                );
             }
             other.join().unwrap();
         });

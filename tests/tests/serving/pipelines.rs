@@ -208,7 +208,7 @@ fn scan_returns_each_key_once_for_any_count() {
             ("TYPE string COUNT 333", 2_000),
             ("TYPE hash COUNT 333", 0),
         ] {
-            let found = walk(&mut client, options);
+            let found = scan_all(&mut client, options);
             let mut distinct = found.clone();
             distinct.sort_unstable();
             distinct.dedup();
@@ -220,7 +220,7 @@ fn scan_returns_each_key_once_for_any_count() {
     }
 }
 
-fn walk(client: &mut Client, options: &str) -> Vec<Vec<u8>> {
+fn scan_all(client: &mut Client, options: &str) -> Vec<Vec<u8>> {
     let mut found = Vec::new();
     let mut cursor = "0".to_owned();
     loop {

@@ -377,8 +377,8 @@ fn rewritten_settings_survive_a_restart() {
     assert!(std::fs::read_to_string(&file).unwrap().starts_with("# ours\n"));
     let program = Program::start(&options);
     for (name, value) in [("slowlog-max-len", "9"), ("maxclients", "77")] {
-        let told = program.connect().ask(&format!("CONFIG GET {name}"));
-        assert_eq!(told, Value::Array(vec![bulk(name), bulk(value)]));
+        let reported = program.connect().ask(&format!("CONFIG GET {name}"));
+        assert_eq!(reported, Value::Array(vec![bulk(name), bulk(value)]));
     }
     let without = Program::start(&[]);
     let refusal = without.connect().ask_error("CONFIG REWRITE");
@@ -427,11 +427,11 @@ fn supervisor_is_notified_of_the_state() {
     let mut wait_for = |wanted: &str| {
         loop {
             let len = socket.recv(&mut buffer).unwrap();
-            let told = String::from_utf8_lossy(&buffer[..len]).into_owned();
-            if told.lines().any(|line| line == wanted) {
+            let reported = String::from_utf8_lossy(&buffer[..len]).into_owned();
+            if reported.lines().any(|line| line == wanted) {
                 return;
             }
-            assert!(wanted == "STOPPING=1" || !told.contains("STOPPING=1"), "{told}");
+            assert!(wanted == "STOPPING=1" || !reported.contains("STOPPING=1"), "{reported}");
         }
     };
     wait_for("READY=1");

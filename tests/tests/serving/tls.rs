@@ -225,9 +225,9 @@ fn info_reports_certificate_expiry() {
     let authority = Authority::open();
     authority.sign("node");
     let node = authority.node(0, "off");
-    let told = text(&node.connect().ask("INFO server"));
+    let reported = text(&node.connect().ask("INFO server"));
     // 2096-02-29, in seconds since 1970.
-    assert!(told.contains("tls_certificate_ends_at:3981312000\r\n"), "{told}");
+    assert!(reported.contains("tls_certificate_ends_at:3981312000\r\n"), "{reported}");
     node.stop();
 }
 
@@ -245,8 +245,8 @@ fn admin_port_serves_over_tls() {
         asked.env("SSL_CERT_FILE", file(trusted));
         run(asked)
     };
-    let told = status(format!("https://{}", program.admin), "ca.pem");
-    assert!(told.status.success(), "{told:?}");
+    let reported = status(format!("https://{}", program.admin), "ca.pem");
+    assert!(reported.status.success(), "{reported:?}");
     let untrusted = Authority::open();
     std::fs::copy(untrusted.file("ca.pem"), authority.file("untrusted.pem"))
         .expect("it is written");

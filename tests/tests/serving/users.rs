@@ -270,11 +270,11 @@ fn refusals_cannot_flood_the_log() {
         assert!(matches!(client.call(&["GET", &key]), Value::Error(_)));
     }
     // The first refusal is logged on its own line.
-    let mut told = 1;
-    while told < COUNT {
-        told += program.wait_for_line("refused again")["fields"]["count"].as_u64().unwrap();
+    let mut logged_count = 1;
+    while logged_count < COUNT {
+        logged_count += program.wait_for_line("refused again")["fields"]["count"].as_u64().unwrap();
     }
-    assert_eq!(told, COUNT);
+    assert_eq!(logged_count, COUNT);
     assert!(program.lines.len() < 100, "{} lines", program.lines.len());
     assert!(program.lines.iter().all(|line| line.len() < 1_000));
 }

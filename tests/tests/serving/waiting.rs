@@ -63,7 +63,7 @@ fn writes_waiting_for_disk_stay_bounded() {
         // Requests that were received but not started are bounded by `input_limit`. Their buffers
         // grow by doubling.
         assert!(used - before < bound + 2 * 210 * MIB, "{used} after {before}");
-        control.make_room();
+        control.free_capacity();
         writers.into_iter().for_each(|writer| writer.join().unwrap());
         assert_eq!(info(&mut watching, "gridkv_waiting_bytes"), 0);
         node.stop();
@@ -88,7 +88,7 @@ fn large_request_waits_in_pieces() {
         until("it waits", || info(&mut watching, "gridkv_waiting_bytes") >= 4 * MIB);
         let [waiting, _] = most(&mut watching, ["gridkv_waiting_bytes", "used_memory"]);
         assert!(waiting <= cores * 8 * MIB, "{waiting} bytes wait");
-        control.make_room();
+        control.free_capacity();
         assert_eq!(client.reply(), ok());
         assert_eq!(client.reply(), bulk(&value));
         sending.join().unwrap();

@@ -26,7 +26,8 @@ const BANNED: [&str; 10] = [
 ];
 
 /// Released metrics, fields and variants, which keep their names.
-const RELEASED: [&str; 4] = ["strangers_closed_total", "strangers_turned_away", "handed_over_total", "UnderWay"];
+const RELEASED: [&str; 4] =
+    ["strangers_closed_total", "strangers_turned_away", "handed_over_total", "UnderWay"];
 
 /// Returns the sources of the engine, by their paths within it.
 fn engine() -> impl Iterator<Item = (String, String)> {

@@ -275,7 +275,7 @@ fn resolve(host_and_port: &str) -> Result<SocketAddr, Failure> {
 
 fn resolve_failure(target: &str, why: &str) -> Failure {
     Failure::Resolve {
-        target: crate::options::without_password(target),
+        target: crate::options::mask_url_passwords(target),
         source: io::Error::other(why.to_owned()),
     }
 }

@@ -159,7 +159,7 @@ fn run_job(stream: &TcpStream, token: &str) -> Result<(), String> {
     let mut target =
         RemoteTarget::open(&job.url, workload, options).map_err(|it| it.to_string())?;
     target.machine = ThreadShare { thread: job.index, thread_count: job.count };
-    live::set_target(&crate::options::without_password(&job.url));
+    live::set_target(&crate::options::mask_url_passwords(&job.url));
     let is_cancelled = AtomicBool::new(false);
     let round = thread::scope(|scope| {
         let begin = || {

@@ -9,7 +9,7 @@ use crate::report::units::{estimate, times};
 use crate::statistics::Estimate;
 
 /// The minimum and maximum extent of the scale, as a factor on either side of 1.
-const REACH: (f64, f64) = (1.25, 100.0);
+const SCALE_LIMITS: (f64, f64) = (1.25, 100.0);
 
 /// Ratios with their confidence intervals.
 #[derive(Clone, Debug, PartialEq)]
@@ -23,9 +23,10 @@ pub struct Forest {
 pub(super) fn draw(forest: &Forest, out: &mut String) {
     let ends = |it: &Estimate| it.interval().unwrap_or((it.mean, it.mean));
     let all = forest.rows.iter().flat_map(|it| <[f64; 2]>::from(ends(&it.1)));
-    let reach = all.map(|it| it.max(1.0 / it)).fold(REACH.0, f64::max).min(REACH.1);
+    let extent = all.map(|it| it.max(1.0 / it)).fold(SCALE_LIMITS.0, f64::max).min(SCALE_LIMITS.1);
     // The scale is logarithmic, so that 0.5 and 2 are equally far from 1.
-    let place = |ratio: f64| format!("{:.1}%", 50.0 + 47.0 * ratio.log(reach).clamp(-1.0, 1.0));
+    let x_position =
+        |ratio: f64| format!("{:.1}%", 50.0 + 47.0 * ratio.log(extent).clamp(-1.0, 1.0));
     write_line(
         out,
         format_args!(
@@ -37,7 +38,7 @@ pub(super) fn draw(forest: &Forest, out: &mut String) {
         let (low, high) = ends(found);
         let class =
             if found.interval().is_some() && (low > 1.0 || high < 1.0) { "s0" } else { "s5" };
-        let [low, mean, high] = [low, found.mean, high].map(place);
+        let [low, mean, high] = [low, found.mean, high].map(x_position);
         write_line(
             out,
             format_args!(
@@ -49,7 +50,7 @@ pub(super) fn draw(forest: &Forest, out: &mut String) {
             ),
         );
     }
-    let [low, high] = [1.0 / reach, reach].map(times);
+    let [low, high] = [1.0 / extent, extent].map(times);
     write_line(
         out,
         format_args!(

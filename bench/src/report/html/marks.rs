@@ -46,16 +46,20 @@ pub(super) struct LabelLayout {
 }
 
 /// Lays out the labels for `lines` so that none extends beyond `right`.
-pub(super) fn placed(mut lines: Vec<(f64, &str)>, right: f64, letter_width: f64) -> LabelLayout {
+pub(super) fn lay_out_labels(
+    mut lines: Vec<(f64, &str)>,
+    right: f64,
+    letter_width: f64,
+) -> LabelLayout {
     lines.sort_by(|a, b| a.0.total_cmp(&b.0));
     let texts = lines.iter().map(|(_, label)| shortened(label, LABEL_LEN_MAX)).collect();
-    let marks = in_rows(&lines, texts, right, letter_width, below_crossed_labels);
+    let marks = assign_rows(&lines, texts, right, letter_width, below_crossed_labels);
     let row_count = rows(&marks);
     if row_count <= ROW_COUNT_MAX {
         return LabelLayout { marks, row_count, is_numbered: false };
     }
     let texts = (1..=lines.len()).map(|it| it.to_string()).collect();
-    let mut marks = in_rows(&lines, texts, right, letter_width, first_free);
+    let mut marks = assign_rows(&lines, texts, right, letter_width, first_free);
     // If too many lines coincide, drop the numbers that do not fit.
     for mark in marks.iter_mut().filter(|it| it.row >= ROW_COUNT_MAX) {
         mark.row = ROW_COUNT_MAX - 1;
@@ -92,7 +96,7 @@ fn first_free(ends: &[f64], _x: f64, left: f64) -> usize {
     ends.iter().position(|end| *end <= left - GAP).unwrap_or(ends.len())
 }
 
-fn in_rows(
+fn assign_rows(
     lines: &[(f64, &str)],
     texts: Vec<String>,
     right: f64,
@@ -125,7 +129,7 @@ mod tests {
     #[test]
     fn overlapping_labels_are_staggered() {
         let lines = vec![(300.0, "far away"), (0.0, "one"), (10.0, "two"), (20.0, "three")];
-        let label_layout = placed(lines, 600.0, 7.0);
+        let label_layout = lay_out_labels(lines, 600.0, 7.0);
         assert_eq!(rows_of(&label_layout), [0, 1, 2, 0]);
         assert_eq!(label_layout.row_count, 3);
         assert_eq!(label_layout.marks[1].left, 14.0);
@@ -133,7 +137,7 @@ mod tests {
 
     #[test]
     fn label_at_the_edge_stays_inside() {
-        let label_layout = placed(vec![(590.0, "the leader is stopped")], 600.0, 7.0);
+        let label_layout = lay_out_labels(vec![(590.0, "the leader is stopped")], 600.0, 7.0);
         assert_eq!(label_layout.marks[0].left, 600.0 - 21.0 * 7.0);
     }
 
@@ -146,13 +150,13 @@ mod tests {
                 .map(|_| (rng.f64() * 600.0, "x".repeat(rng.usize(1..30))))
                 .collect();
             let lines = labels.iter().map(|(at, label)| (*at, label.as_str())).collect();
-            let label_layout = placed(lines, 620.0, 7.0);
+            let label_layout = lay_out_labels(lines, 620.0, 7.0);
             for (index, mark) in label_layout.marks.iter().enumerate() {
                 for other in &label_layout.marks[..index] {
                     let end = other.left + other.text.len() as f64 * 7.0;
                     assert!(other.row != mark.row || end < mark.left, "{label_layout:?}");
-                    let is_met = other.row >= mark.row && end >= mark.x;
-                    assert!(label_layout.is_numbered || !is_met, "{label_layout:?}");
+                    let is_crossed = other.row >= mark.row && end >= mark.x;
+                    assert!(label_layout.is_numbered || !is_crossed, "{label_layout:?}");
                 }
             }
         }
@@ -161,19 +165,19 @@ mod tests {
     #[test]
     fn too_many_labels_become_numbers() {
         let lines = (0..9).map(|it| (100.0 + 12.0 * f64::from(it), "a label of some length"));
-        let label_layout = placed(lines.collect(), 600.0, 7.0);
+        let label_layout = lay_out_labels(lines.collect(), 600.0, 7.0);
         assert!(label_layout.is_numbered);
         assert_eq!(label_layout.marks[8].text, "9");
         assert_eq!(rows_of(&label_layout), [0; 9]);
         let lines = vec![(5.0, "again and again"); 60];
-        assert!(placed(lines, 600.0, 7.0).row_count <= ROW_COUNT_MAX);
-        assert_eq!(placed(Vec::new(), 600.0, 7.0), LabelLayout::default());
+        assert!(lay_out_labels(lines, 600.0, 7.0).row_count <= ROW_COUNT_MAX);
+        assert_eq!(lay_out_labels(Vec::new(), 600.0, 7.0), LabelLayout::default());
     }
 
     #[test]
     fn long_label_is_truncated_at_character_boundary() {
         let label = "\u{e9}".repeat(60);
-        let label_layout = placed(vec![(0.0, &label)], 600.0, 7.0);
+        let label_layout = lay_out_labels(vec![(0.0, &label)], 600.0, 7.0);
         assert_eq!(label_layout.marks[0].text, format!("{}...", "\u{e9}".repeat(LABEL_LEN_MAX)));
         assert_eq!(label_layout.marks[0].label, label);
     }

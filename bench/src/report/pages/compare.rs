@@ -66,8 +66,8 @@ fn add_ratios(
     means: [Summary<Estimate>; 2],
     ratios: &Summary<Ratio>,
 ) {
-    let others = Metric::ALL[1..].iter().filter_map(|figure| {
-        let ratio = ratios.get(*figure)?;
+    let others = Metric::ALL[1..].iter().filter_map(|metric| {
+        let ratio = ratios.get(*metric)?;
         let is_shown = matches!(ratio.verdict, Verdict::Higher | Verdict::Lower);
         let words = if is_shown {
             format!("{} times as long", times(ratio.estimate.mean))
@@ -76,7 +76,7 @@ fn add_ratios(
         };
         Some(format!(
             "{}: {words}.",
-            if *figure == Metric::Cpu { "CPU time per request" } else { figure.name() }
+            if *metric == Metric::Cpu { "CPU time per request" } else { metric.name() }
         ))
     });
     page.answer =
@@ -86,15 +86,15 @@ fn add_ratios(
         format!("{a} divided by {b}"),
         Metric::ALL.map(|it| (it.name().to_owned(), ratios.get(it))),
     );
-    let row = |figure: Metric| {
+    let row = |metric: Metric| {
         let sides =
-            means.map(|it| or_absent(it.get(figure), |it| tables::format_of(figure)(it.mean)));
-        let ratio = ratios.get(figure);
+            means.map(|it| or_absent(it.get(metric), |it| tables::format_of(metric)(it.mean)));
+        let ratio = ratios.get(metric);
         let reach =
             ratio.and_then(|it| interval(it.estimate, times)).unwrap_or_else(|| ABSENT.to_owned());
         let last =
             [or_absent(ratio, |it| times(it.estimate.mean)), reach, verdict(ratio).to_owned()];
-        [figure.name().to_owned()].into_iter().chain(sides).chain(last).collect()
+        [metric.name().to_owned()].into_iter().chain(sides).chain(last).collect()
     };
     let caption = "Geometric means, with joint 95 % confidence intervals";
     page.table(tables::table(
@@ -130,9 +130,9 @@ pub(super) fn verdict(ratio: Option<Ratio>) -> &'static str {
     }
 }
 
-fn by_pair(title: &str, rows: [&Row; 2], figure: Metric) -> Plot {
+fn by_pair(title: &str, rows: [&Row; 2], metric: Metric) -> Plot {
     let line = |row: &Row| {
-        let values = row.rounds.iter().map(|it| it.get(figure).unwrap_or(f64::NAN));
+        let values = row.rounds.iter().map(|it| it.get(metric).unwrap_or(f64::NAN));
         solid(&row.name, (1..).map(f64::from).zip(values).collect())
     };
     let (x, y) = (axis("pair", "", Scale::Integer), axis("throughput", "req/s", Scale::Linear));

@@ -161,8 +161,8 @@ fn curve(runs: &[RunMetrics]) -> Vec<CurvePoint> {
         }
     }
     let point = |runs: Vec<&RunMetrics>| {
-        let median = |figure: fn(&RunMetrics) -> Option<f64>| {
-            Some(Spread::of(runs.iter().filter_map(|it| figure(it)))?.median)
+        let median = |metric: fn(&RunMetrics) -> Option<f64>| {
+            Some(Spread::of(runs.iter().filter_map(|it| metric(it)))?.median)
         };
         let (offered, achieved) = (median(|it| it.offered_rate)?, median(|it| it.rate)?);
         Some(CurvePoint {

@@ -61,12 +61,12 @@ pub(super) fn percentiles(title: &str, series: Vec<Series>) -> Plot {
 }
 
 /// Returns a metric as a time series, which is empty if the timeline has fewer than two points.
-pub(super) fn over_time(timeline: &[TimelinePoint], figure: Metric) -> Vec<(f64, f64)> {
+pub(super) fn over_time(timeline: &[TimelinePoint], metric: Metric) -> Vec<(f64, f64)> {
     if timeline.len() < 2 {
         return Vec::new();
     }
     let middle = |it: &TimelinePoint| it.start_seconds + it.seconds / 2.0;
-    timeline.iter().map(|it| (middle(it), figure(it).unwrap_or(f64::NAN))).collect()
+    timeline.iter().map(|it| (middle(it), metric(it).unwrap_or(f64::NAN))).collect()
 }
 
 pub(super) fn rate_over_time(series: Vec<Series>, marks: &[Mark]) -> Plot {
@@ -87,7 +87,7 @@ pub(super) fn latency_over_time(timeline: &[TimelinePoint], marks: &[Mark]) -> P
         ("p99", |it| it.p99_us),
         ("p50", |it| it.p50_us),
     ];
-    let series = lines.map(|(name, figure)| solid(name, over_time(timeline, figure)));
+    let series = lines.map(|(name, metric)| solid(name, over_time(timeline, metric)));
     readable(Plot {
         title: "Latency over time".to_owned(),
         x: axis("time", "s", Scale::Linear),

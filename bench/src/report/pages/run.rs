@@ -32,7 +32,7 @@ pub(in crate::report) fn page(report: &RunReport) -> Page {
 /// if no round was completed.
 pub(super) fn answer(row: &Row, run: &RunMetrics) -> Vec<String> {
     let get =
-        |figure: Metric| row.means.get(figure).or_else(|| figure.of(run).map(Estimate::single));
+        |metric: Metric| row.means.get(metric).or_else(|| metric.of(run).map(Estimate::single));
     let rate = get(Metric::Rate).unwrap_or(Estimate::single(0.0));
     let offered =
         run.offered_rate.map(|it| format!(" of {} offered", digits(it))).unwrap_or_default();

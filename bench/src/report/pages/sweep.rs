@@ -78,10 +78,10 @@ fn answer(report: &SweepReport) -> Vec<String> {
     };
     let row = &report.rows[*first];
     let rate = row.means.rate.expect("the best point has a throughput result");
-    let figure =
+    let metric =
         format!("{} requests per second{}{within}", digits(rate.mean), bracket(rate, digits));
     if others.is_empty() {
-        return vec![format!("The best point is {}: {figure}.", row.name)];
+        return vec![format!("The best point is {}: {metric}.", row.name)];
     }
     let names: Vec<&str> = report.best.iter().map(|it| report.rows[*it].name.as_str()).collect();
     let first = if row.means.server_cpu_us_per_request.is_some() {
@@ -96,7 +96,7 @@ fn answer(report: &SweepReport) -> Vec<String> {
     };
     vec![
         format!("No single best point: {why} {}.", names.join(", ")),
-        format!("{first} is {}: {figure}.", row.name),
+        format!("{first} is {}: {metric}.", row.name),
     ]
 }
 
@@ -149,8 +149,8 @@ fn points(report: &SweepReport) -> Table {
     )
 }
 
-fn mean(row: &Row, figure: Metric) -> f64 {
-    row.means.get(figure).map_or(f64::NAN, |it| it.mean)
+fn mean(row: &Row, metric: Metric) -> f64 {
+    row.means.get(metric).map_or(f64::NAN, |it| it.mean)
 }
 
 /// The points along a numeric knob, with one line per value of the other knob.
@@ -184,9 +184,9 @@ impl<'a> Lines<'a> {
         Some(Self { knob: &knob.name, scale, lines })
     }
 
-    fn series(&self, name: &str, figure: Metric) -> Vec<Series> {
+    fn series(&self, name: &str, metric: Metric) -> Vec<Series> {
         let line = |(other, points): &(String, Vec<(f64, &Row)>)| {
-            let values = points.iter().map(|(at, it)| (*at, mean(it, figure)));
+            let values = points.iter().map(|(at, it)| (*at, mean(it, metric)));
             solid(if self.lines.len() == 1 { name } else { other }, values.collect())
         };
         self.lines.iter().map(line).collect()
@@ -217,11 +217,11 @@ fn by_knob(lines: &Lines<'_>) -> Vec<Plot> {
     let percentiles = [("p50", Metric::P50), ("p99", Metric::P99), ("p99.9", Metric::P99_9)];
     if lines.lines.len() == 1 {
         let series =
-            percentiles.iter().rev().flat_map(|(name, figure)| lines.series(name, *figure));
+            percentiles.iter().rev().flat_map(|(name, metric)| lines.series(name, *metric));
         plots.push(readable(lines.plot("Latency", latency_axis("latency"), series.collect())));
     } else {
-        for (name, figure) in percentiles {
-            let series = lines.series(name, figure);
+        for (name, metric) in percentiles {
+            let series = lines.series(name, metric);
             plots.push(readable(lines.plot(name, latency_axis(name), series)));
         }
     }

@@ -235,7 +235,7 @@ impl DatagramSeal {
 
     /// Forces each sender's certificate to be verified again with its next datagram. Called when
     /// the trusted keys change.
-    pub fn ask_for_certificates(&mut self) {
+    pub fn request_certificates(&mut self) {
         self.senders.values_mut().for_each(|sender| sender.is_certified = false);
     }
 

@@ -14,7 +14,7 @@ use super::super::op::{
 };
 use super::super::round::{Phase, Round, RoundProgress};
 use super::RETRY_DELAY;
-use super::ops::{Entry, Waiting};
+use super::ops::{OperationState, Waiting};
 use super::settle::charge_for;
 use super::{Archive, Coordinator, CoordinatorOutput, reachable, request_of, status_of};
 use crate::hash::delta;
@@ -94,11 +94,11 @@ impl Coordinator {
         }
         if let Some((_, queue)) = self.keys.get_mut(&common.key) {
             queue.push_back(id);
-            self.ops.put(id, Entry::Waiting(common, Waiting::Change(kind)));
+            self.ops.put(id, OperationState::Waiting(common, Waiting::Change(kind)));
             return;
         }
         let key = Rc::clone(&common.key);
-        self.ops.put(id, Entry::Waiting(common, Waiting::Change(kind)));
+        self.ops.put(id, OperationState::Waiting(common, Waiting::Change(kind)));
         self.start_round(now, key, VecDeque::from([id]));
     }
 
@@ -107,20 +107,22 @@ impl Coordinator {
     fn start_round(&mut self, now: Now, key: Rc<[u8]>, mut queue: VecDeque<OpId>) {
         // Rounds and operations take their IDs from the same sequence.
         let round_id = self.ops.add();
-        self.ops.put(round_id, Entry::Round);
+        self.ops.put(round_id, OperationState::Round);
         let mut round: Option<Round> = None;
         while let Some(id) = queue.front().copied() {
-            let is_change = matches!(self.ops.get(id), Some(Entry::Waiting(_, Waiting::Change(_))));
+            let is_change =
+                matches!(self.ops.get(id), Some(OperationState::Waiting(_, Waiting::Change(_))));
             if !is_change {
                 break;
             }
             queue.pop_front();
-            let Some(Entry::Waiting(common, Waiting::Change(kind))) = self.ops.take(id) else {
+            let Some(OperationState::Waiting(common, Waiting::Change(kind))) = self.ops.take(id)
+            else {
                 unreachable!("the operation is a change")
             };
             let round = round.get_or_insert_with(|| Round::new(common.clone(), Quorum::of(1)));
             round.ops.push(id);
-            self.ops.put(id, Entry::Change(common, kind));
+            self.ops.put(id, OperationState::Change(common, kind));
         }
         let round = round.expect("the first is a change");
         assert_eq!(key, round.common.key);
@@ -135,11 +137,11 @@ impl Coordinator {
         let Some((_, mut queue)) = self.keys.remove(key) else { return };
         while let Some(id) = queue.front().copied() {
             match self.ops.take(id) {
-                Some(Entry::Waiting(common, Waiting::Change(kind))) => {
-                    self.ops.put(id, Entry::Waiting(common, Waiting::Change(kind)));
+                Some(OperationState::Waiting(common, Waiting::Change(kind))) => {
+                    self.ops.put(id, OperationState::Waiting(common, Waiting::Change(kind)));
                     return self.start_round(now, Rc::clone(key), queue);
                 }
-                Some(Entry::Waiting(common, waiting)) => {
+                Some(OperationState::Waiting(common, waiting)) => {
                     queue.pop_front();
                     self.start(now, id, common, waiting);
                 }
@@ -153,7 +155,7 @@ impl Coordinator {
         let rule = self.rule();
         let round = self.rounds.get_mut(&id).expect("the round is open");
         let Some(view) = &self.view else { return };
-        if round.was_removed(view.topology.cleared()) {
+        if round.was_flushed(view.topology.cleared()) {
             return self.fail_round(now, id, Why::Contended);
         }
         let set = view.placement.set(round.common.token);
@@ -326,7 +328,7 @@ impl Coordinator {
             Phase::Pausing => self.try_round(now, id),
             Phase::Preparing if round.is_value_missing => {
                 probe!(true, "newest value was left out");
-                round.start_over();
+                round.abort_attempt();
                 self.try_round(now, id);
             }
             Phase::Preparing => {
@@ -338,7 +340,7 @@ impl Coordinator {
                 self.send_round(now, id, proposed);
             }
             Phase::Confirming => {
-                let progress = round.give_up_confirming();
+                let progress = round.abandon_confirmation();
                 self.on_round(now, id, progress);
             }
             Phase::Computing | Phase::Ended => {}
@@ -354,7 +356,7 @@ impl Coordinator {
             Phase::Computing => round.is_moved = true,
             Phase::Pausing => {}
             Phase::Preparing | Phase::Confirming | Phase::Accepting => {
-                round.start_over();
+                round.abort_attempt();
                 self.try_round(now, id);
             }
             Phase::Ended => unreachable!("an ended round is removed"),
@@ -393,7 +395,7 @@ impl Coordinator {
         let ballot = self.rounds[&computing.round].ballot;
         while let Some(op) = computing.left.pop_front() {
             match self.ops.get(op) {
-                Some(Entry::Change(_, ChangeKind::Read)) => {
+                Some(OperationState::Change(_, ChangeKind::Read)) => {
                     let writer_count = computing.has_changed.then_some(computing.writers.len());
                     computing.seen.push(Seen {
                         op,
@@ -401,7 +403,7 @@ impl Coordinator {
                         writer_count,
                     });
                 }
-                Some(Entry::Change(_, ChangeKind::Driver)) => {
+                Some(OperationState::Change(_, ChangeKind::Driver)) => {
                     let record = computing.record.clone();
                     self.outputs.push_back(CoordinatorOutput::Compute {
                         op,
@@ -412,7 +414,9 @@ impl Coordinator {
                     assert!(before.is_none(), "the driver is asked for one thing at a time");
                     return;
                 }
-                Some(Entry::Change(_, ChangeKind::Put(draft))) => computing.put(op, draft, ballot),
+                Some(OperationState::Change(_, ChangeKind::Put(draft))) => {
+                    computing.put(op, draft, ballot)
+                }
                 _ => {}
             }
         }
@@ -464,10 +468,10 @@ impl Coordinator {
         }
         let ballot = round.ballot;
         if round.is_moved {
-            round.start_over();
+            round.abort_attempt();
             return self.try_round(now, id);
         }
-        if !has_changed && round.is_agreed() {
+        if !has_changed && round.is_unanimous() {
             if has_deleted_nothing {
                 let record = record.unwrap_or_else(|| expiry::tombstone(&round.common.key, ballot));
                 let progress = round.confirm(record);
@@ -508,7 +512,7 @@ impl Coordinator {
             self.settle(now, &round.targets, request_of(id, round.attempt), sequence, until);
         }
         for op in &round.ops {
-            let Some(Entry::Change(_, kind)) = self.ops.take(*op) else { continue };
+            let Some(OperationState::Change(_, kind)) = self.ops.take(*op) else { continue };
             match (kind, self.reads.remove(op)) {
                 (ChangeKind::Read, Some(record)) => {
                     self.outputs.push_back(CoordinatorOutput::Record { op: *op, record });
@@ -528,12 +532,12 @@ impl Coordinator {
     fn fail_round(&mut self, now: Now, id: OpId, why: Why) {
         let round = self.rounds.remove(&id).expect("a round ends once");
         self.ops.take(id);
-        let may_be_done = round.may_be_done();
+        let may_be_applied = round.may_be_applied();
         for op in &round.ops {
-            let Some(Entry::Change(_, kind)) = self.ops.take(*op) else { continue };
+            let Some(OperationState::Change(_, kind)) = self.ops.take(*op) else { continue };
             self.reads.remove(op);
             let is_read = matches!(kind, ChangeKind::Read);
-            let outcome = if may_be_done && !is_read {
+            let outcome = if may_be_applied && !is_read {
                 Outcome::Unknown(why)
             } else {
                 Outcome::NotApplied(why)
@@ -545,7 +549,7 @@ impl Coordinator {
 
     /// Times out one operation. Its round continues for the other operations.
     pub(super) fn expire_change(&mut self, now: Now, op: OpId) {
-        let Some(Entry::Change(common, kind)) = self.ops.take(op) else {
+        let Some(OperationState::Change(common, kind)) = self.ops.take(op) else {
             unreachable!("the operation is a change")
         };
         self.reads.remove(&op);
@@ -554,12 +558,13 @@ impl Coordinator {
         let round = self.rounds.get_mut(&id).expect("the round is open");
         round.ops.retain(|it| *it != op);
         // The round's proposal includes this operation, and may be retried.
-        let goes_on = !round.ops.is_empty()
+        let is_still_proposed = !round.ops.is_empty()
             && matches!(round.phase, Phase::Computing | Phase::Confirming | Phase::Accepting);
-        let may_be_done = (round.may_be_done() || goes_on) && !matches!(kind, ChangeKind::Read);
+        let may_be_applied =
+            (round.may_be_applied() || is_still_proposed) && !matches!(kind, ChangeKind::Read);
         let why = round.targets.timed_out(round.quorum);
         let is_over = round.ops.is_empty();
-        let outcome = if may_be_done { Outcome::Unknown(why) } else { Outcome::NotApplied(why) };
+        let outcome = if may_be_applied { Outcome::Unknown(why) } else { Outcome::NotApplied(why) };
         self.report(op, outcome);
         if is_over {
             self.rounds.remove(&id);

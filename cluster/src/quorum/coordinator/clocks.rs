@@ -24,7 +24,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::super::op::{Common, OpId, Outcome, Why};
-use super::ops::{Entry, Waiting};
+use super::ops::{OperationState, Waiting};
 use super::{Coordinator, CoordinatorOutput, View, request_of};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::{Instant, Now, WallTime};
@@ -32,9 +32,9 @@ use crate::topology::Member;
 use crate::wire::message::{PeerRequest, PeerRequestKind, encode_key};
 
 /// Interval between clock requests. A reply stays valid for twice as long.
-const ASK_EVERY: Duration = Duration::from_secs(5);
+const CLOCK_QUERY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between clock requests until a majority has replied.
-const ASK_SOON: Duration = Duration::from_millis(200);
+const CLOCK_QUERY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// State of the startup clock check.
 #[derive(Debug, Default)]
@@ -124,9 +124,9 @@ impl Coordinator {
         if self.clocks.quiet_until.is_some_and(|until| until >= common.until) {
             return self.done(id, Outcome::NotApplied(Why::ClocksUnheard));
         }
-        self.ops.put(id, Entry::Waiting(common, waiting));
+        self.ops.put(id, OperationState::Waiting(common, waiting));
         self.clocks.waiting.push_back(id);
-        self.ask_clocks(now);
+        self.query_clocks(now);
     }
 
     /// Starts the queued operations once versions may be issued.
@@ -137,7 +137,7 @@ impl Coordinator {
         assert!(self.view.is_some(), "the clocks of a cluster's members were heard");
         for id in std::mem::take(&mut self.clocks.waiting) {
             match self.ops.take(id) {
-                Some(Entry::Waiting(common, waiting)) => {
+                Some(OperationState::Waiting(common, waiting)) => {
                     self.start_in_order(now, id, common, waiting);
                 }
                 _ => unreachable!("a queued operation is waiting"),
@@ -157,19 +157,21 @@ impl Coordinator {
     pub(super) fn clocks_due_at(&self) -> Option<Instant> {
         let view = self.view.as_ref().filter(|view| view.own.is_some())?;
         let has_others = view.reachable.iter().any(|node| view.own != Some(*node));
-        let pause = if self.clocks.were_heard { ASK_EVERY } else { ASK_SOON };
+        let pause =
+            if self.clocks.were_heard { CLOCK_QUERY_INTERVAL } else { CLOCK_QUERY_RETRY_DELAY };
         has_others.then(|| self.clocks.asked_at.map_or(Instant::ZERO, |at| at + pause))
     }
 
     /// Requests the clocks of members that have not replied recently, if a request is due.
-    pub(super) fn ask_clocks(&mut self, now: Now) {
+    pub(super) fn query_clocks(&mut self, now: Now) {
         if self.clocks_due_at().is_none_or(|at| at > now.at) {
             return;
         }
         let view = self.view.clone().expect("the view is set");
         self.clocks.asked_at = Some(now.at);
         let is_due = |node: &&NodeId| {
-            view.own != Some(**node) && !self.skew.is_bounded_since(**node, now.at, ASK_EVERY)
+            view.own != Some(**node)
+                && !self.skew.is_bounded_since(**node, now.at, CLOCK_QUERY_INTERVAL)
         };
         let to: smallvec::SmallVec<[NodeId; 5]> =
             view.reachable.iter().filter(is_due).copied().collect();

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use rkyv::util::AlignedVec;
 
-use super::ops::Entry;
+use super::ops::OperationState;
 use super::{Coordinator, CoordinatorOutput, OpId, View, request_of};
 use crate::model::NodeId;
 use crate::mutation;
@@ -77,7 +77,7 @@ impl Coordinator {
                 continue;
             }
             let id = self.ops.add();
-            self.ops.put(id, Entry::Repair(peer, until));
+            self.ops.put(id, OperationState::Repair(peer, until));
             self.stats.caught_up += 1;
             let ask =
                 PeerRequest { request: request_of(id, 0), epoch, kind: PeerRequestKind::Repair };
@@ -89,7 +89,7 @@ impl Coordinator {
 
     /// Completes the delivery of one missed write, whether or not the peer confirmed it.
     pub(super) fn end_repair(&mut self, now: Now, id: OpId, is_confirmed: bool) {
-        let Some(Entry::Repair(peer, _)) = self.ops.take(id) else {
+        let Some(OperationState::Repair(peer, _)) = self.ops.take(id) else {
             unreachable!("the operation is a repair")
         };
         self.catch_up.on_answer(now.at, peer, is_confirmed);

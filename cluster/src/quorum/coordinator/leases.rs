@@ -14,7 +14,7 @@ use super::super::lease::{self, Holdings};
 use super::super::op::{Common, Level, OpId, Status, Targets};
 use super::super::read::{Leasing, QuorumRead};
 use super::super::round::Phase;
-use super::ops::Entry;
+use super::ops::OperationState;
 use super::settle::charge_for;
 use super::{Archive, Coordinator, CoordinatorOutput, op_of, request_of};
 use crate::model::{NodeId, Version};
@@ -112,14 +112,16 @@ impl Coordinator {
             (read.targets, read.quorum) = (Targets::only(own, set), Quorum::of(1));
             read.leasing = Leasing::Holds(version);
         } else {
-            self.ask_for_lease(now, read);
+            self.request_lease(now, read);
         }
     }
 
-    fn ask_for_lease(&mut self, now: Now, read: &mut QuorumRead) {
+    fn request_lease(&mut self, now: Now, read: &mut QuorumRead) {
         // Request no lease just after a restart: the local replica's replies are then parked, which
         // would also delay every coordinator that waits for this node as the holder.
-        if read.quorum.present > 1 && self.is_past_quiet(now) && self.leases.held.make_room(now.at)
+        if read.quorum.present > 1
+            && self.is_past_quiet(now)
+            && self.leases.held.reclaim_expired(now.at)
         {
             read.leasing = Leasing::Requesting { sent: now, term: self.config.drift_max };
         }
@@ -127,7 +129,7 @@ impl Coordinator {
 
     /// Handles the local replica's reply to a lease read. Falls back to a majority read unless the
     /// replica still has the version `leased`.
-    pub(super) fn on_own_copy(
+    pub(super) fn on_lease_read_reply(
         &mut self,
         now: Now,
         id: OpId,
@@ -149,21 +151,21 @@ impl Coordinator {
 
     /// Restarts a lease read as a majority read.
     pub(super) fn read_majority(&mut self, now: Now, id: OpId) {
-        let Some(Entry::Read(own)) = self.ops.take(id) else {
+        let Some(OperationState::Read(own)) = self.ops.take(id) else {
             unreachable!("the operation is a read")
         };
         let Some(mut read) = self.new_read(id, own.common) else { return };
         read.attempt = own.attempt.wrapping_add(1);
         let view = self.view.as_ref().expect("the view is set");
         if view.own.is_some_and(|own| lease::may_hold(view, own, read.common.token)) {
-            self.ask_for_lease(now, &mut read);
+            self.request_lease(now, &mut read);
         }
         self.send_read(now, id, read);
     }
 
     /// Stores the lease that a read requested, after a majority has agreed on `record`.
     pub(super) fn keep_lease(&mut self, id: OpId, record: Option<&Archive>) {
-        let Some(Entry::Read(read)) = self.ops.get(id) else { return };
+        let Some(OperationState::Read(read)) = self.ops.get(id) else { return };
         let Leasing::Requesting { sent, term } = read.leasing else { return };
         let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
         let version = rank_of(record.as_ref()).version;
@@ -250,7 +252,9 @@ impl Coordinator {
         let (to, id) = (smallvec![parked.holder], op_of(request).0);
         let (epoch, mutation) = match (self.rounds.get(&id), self.ops.get(id)) {
             (Some(round), _) => (round.targets.since(), round.proposed.clone()),
-            (_, Some(Entry::Write(write))) => (write.targets.since(), Some(write.proposed())),
+            (_, Some(OperationState::Write(write))) => {
+                (write.targets.since(), Some(write.proposed()))
+            }
             _ => return,
         };
         let Some(mutation) = mutation else { return };
@@ -284,10 +288,10 @@ impl Coordinator {
                 let is_asking = matches!(round.phase, Phase::Preparing | Phase::Accepting);
                 (&round.targets, round.attempt, is_asking)
             }
-            (_, Some(Entry::Write(write))) => {
+            (_, Some(OperationState::Write(write))) => {
                 (&write.targets, write.attempt, write.common.level != Level::One)
             }
-            (_, Some(Entry::Read(read))) => {
+            (_, Some(OperationState::Read(read))) => {
                 let is_own = matches!(read.leasing, Leasing::Holds(_));
                 (&read.targets, read.attempt, read.common.level == Level::Linearizable && !is_own)
             }

@@ -45,13 +45,13 @@ use self::changes::{ChangeKind, Computing};
 use self::clocks::Clocks;
 pub use self::hinted_handoff::LogSlice;
 use self::leases::Leases;
-use self::ops::{Entry, Ops, Waiting};
+use self::ops::{OperationState, Ops, Waiting};
 use self::retries::Retries;
 use self::settle::LateReads;
 use self::skew::Skew;
 use super::account::Account;
 use super::catch_up::{CatchUp, Missed};
-use super::op::{ClientId, Common, Level, OpId, Outcome, Status, Targets, Why, Work};
+use super::op::{ClientId, Common, Level, OpId, OperationKind, Outcome, Status, Targets, Why};
 use super::pipelines::Pipelines;
 use super::read::Leasing;
 use super::round::Round;
@@ -349,7 +349,7 @@ impl Coordinator {
         token: Token,
         key: &[u8],
         level: Level,
-        work: Work,
+        work: OperationKind,
     ) -> OpId {
         self.assert_drained();
         let id = self.ops.add();
@@ -357,11 +357,11 @@ impl Coordinator {
         self.stats.begun += 1;
         let until = now.at + self.config.request_timeout;
         let value_bytes = match &work {
-            Work::Write(draft) => {
+            OperationKind::Write(draft) => {
                 assert_eq!(draft.mutation().key, key, "a write is for its operation's key");
                 draft.mutation().value.map_or(0, <[u8]>::len)
             }
-            Work::Read | Work::Change => 0,
+            OperationKind::Read | OperationKind::Change => 0,
         };
         let (bytes, held_bytes) = (key.len() + value_bytes, self.account.bytes());
         // An operation larger than the limit is admitted if it is the only one.
@@ -374,10 +374,10 @@ impl Coordinator {
         let charge = Some(self.account.charge(bytes));
         let common = Common { token, key: Rc::from(key), client, level, until, charge };
         let waiting = match work {
-            Work::Read => Waiting::Read,
-            Work::Write(draft) if level != Level::Linearizable => Waiting::Write(draft),
-            Work::Write(draft) => Waiting::Change(ChangeKind::Put(draft)),
-            Work::Change => Waiting::Change(ChangeKind::Driver),
+            OperationKind::Read => Waiting::Read,
+            OperationKind::Write(draft) if level != Level::Linearizable => Waiting::Write(draft),
+            OperationKind::Write(draft) => Waiting::Change(ChangeKind::Put(draft)),
+            OperationKind::Change => Waiting::Change(ChangeKind::Driver),
         };
         if self.clocks.is_waited_for() {
             self.wait_for_clocks(now, id, common, waiting);
@@ -392,7 +392,7 @@ impl Coordinator {
     fn start_in_order(&mut self, now: Now, id: OpId, common: Common, waiting: Waiting) {
         if let Some((_, queue)) = self.keys.get_mut(&common.key) {
             queue.push_back(id);
-            self.ops.put(id, Entry::Waiting(common, waiting));
+            self.ops.put(id, OperationState::Waiting(common, waiting));
         } else {
             self.start(now, id, common, waiting);
         }
@@ -441,12 +441,14 @@ impl Coordinator {
     /// Sends an operation or a round to the replicas that have not received it yet.
     fn send(&mut self, now: Now, id: OpId, mutation: Archive) {
         let entry = if self.rounds.contains_key(&id) { None } else { self.ops.get(id) };
-        let asks_for_lease = matches!(&entry, Some(Entry::Read(it)) if matches!(it.leasing, Leasing::Requesting { .. }));
+        let asks_for_lease = matches!(&entry, Some(OperationState::Read(it)) if matches!(it.leasing, Leasing::Requesting { .. }));
         let (targets, attempt, kind) = match entry {
-            Some(Entry::Write(write)) => {
+            Some(OperationState::Write(write)) => {
                 (&mut write.targets, write.attempt, PeerRequestKind::Write)
             }
-            Some(Entry::Read(read)) => (&mut read.targets, read.attempt, PeerRequestKind::Read),
+            Some(OperationState::Read(read)) => {
+                (&mut read.targets, read.attempt, PeerRequestKind::Read)
+            }
             Some(_) => return,
             None => return self.send_round(now, id, mutation),
         };
@@ -457,8 +459,8 @@ impl Coordinator {
         self.send_to(&mut targets, ask, mutation, for_others);
         let again = targets.needs_retry();
         match self.ops.get(id) {
-            Some(Entry::Write(write)) => write.targets = targets,
-            Some(Entry::Read(read)) => read.targets = targets,
+            Some(OperationState::Write(write)) => write.targets = targets,
+            Some(OperationState::Read(read)) => read.targets = targets,
             _ => unreachable!("the operation is open"),
         }
         if again {
@@ -524,11 +526,11 @@ impl Coordinator {
             self.on_round_answer(now, id, attempt, from, reply, mutation);
         } else {
             match self.ops.get(id) {
-                Some(Entry::Write(_)) => self.on_write_answer(now, from, reply, mutation),
-                Some(Entry::Read(read)) if read.attempt == attempt => {
+                Some(OperationState::Write(_)) => self.on_write_answer(now, from, reply, mutation),
+                Some(OperationState::Read(read)) if read.attempt == attempt => {
                     self.on_read_answer(now, id, from, reply, mutation);
                 }
-                Some(Entry::Repair(peer, _)) if *peer == from => {
+                Some(OperationState::Repair(peer, _)) if *peer == from => {
                     // A preempted write is obsolete: a newer version was promised or accepted and
                     // will reach the peer.
                     let is_confirmed = matches!(
@@ -570,7 +572,7 @@ impl Coordinator {
         }
         self.late.expire(now.at);
         self.start_due_catch_up(now);
-        self.ask_clocks(now);
+        self.query_clocks(now);
         self.start_if_clocks_known(now);
         self.end_event();
     }
@@ -578,15 +580,15 @@ impl Coordinator {
     /// Times out an operation.
     fn expire(&mut self, now: Now, id: OpId) {
         match self.ops.get(id) {
-            Some(Entry::Write(write)) => {
+            Some(OperationState::Write(write)) => {
                 let progress = write.on_timeout();
                 self.on_writing(now, id, progress);
             }
-            Some(Entry::Read(read)) => {
+            Some(OperationState::Read(read)) => {
                 let progress = read.on_timeout();
                 self.on_reading(now, id, progress);
             }
-            Some(Entry::Waiting(common, _)) => {
+            Some(OperationState::Waiting(common, _)) => {
                 let key = Rc::clone(&common.key);
                 if let Some((_, queue)) = self.keys.get_mut(&key) {
                     queue.retain(|it| *it != id);
@@ -598,9 +600,9 @@ impl Coordinator {
                 };
                 self.done(id, Outcome::NotApplied(why));
             }
-            Some(Entry::Change(..)) => self.expire_change(now, id),
-            Some(Entry::Repair(..)) => self.end_repair(now, id, false),
-            Some(Entry::Round) | None => {}
+            Some(OperationState::Change(..)) => self.expire_change(now, id),
+            Some(OperationState::Repair(..)) => self.end_repair(now, id, false),
+            Some(OperationState::Round) | None => {}
         }
     }
 
@@ -641,11 +643,13 @@ impl Coordinator {
         for (key, (id, queue)) in &self.keys {
             let round = self.rounds.get(id).expect("the round of a key is in flight");
             assert_eq!(*key, round.common.key);
-            assert!(matches!(self.ops.get_ref(*id), Some(Entry::Round)));
+            assert!(matches!(self.ops.get_ref(*id), Some(OperationState::Round)));
             assert!(!round.ops.is_empty(), "a round without changes has ended");
-            let is_change = |op: &OpId| matches!(self.ops.get_ref(*op), Some(Entry::Change(..)));
+            let is_change =
+                |op: &OpId| matches!(self.ops.get_ref(*op), Some(OperationState::Change(..)));
             assert!(round.ops.iter().all(is_change));
-            let waits = |op: &OpId| matches!(self.ops.get_ref(*op), Some(Entry::Waiting(..)));
+            let waits =
+                |op: &OpId| matches!(self.ops.get_ref(*op), Some(OperationState::Waiting(..)));
             assert!(queue.iter().all(waits));
         }
     }

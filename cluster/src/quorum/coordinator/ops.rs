@@ -14,7 +14,7 @@ use crate::mutation::Draft;
 use crate::time::Instant;
 
 #[expect(clippy::large_enum_variant, reason = "each entry is boxed")]
-pub(super) enum Entry {
+pub(super) enum OperationState {
     /// Queued behind a round on the same key, or waiting for the clock check.
     Waiting(Common, Waiting),
     Write(QuorumWrite),
@@ -33,7 +33,7 @@ pub(super) enum Waiting {
     Change(ChangeKind),
 }
 
-impl Entry {
+impl OperationState {
     /// Returns the deadline, or `None` for a round, which completes with its operations.
     pub(super) fn until(&self) -> Option<Instant> {
         match self {
@@ -48,7 +48,7 @@ impl Entry {
 
 /// All in-flight operations.
 pub(super) struct Ops {
-    places: VecDeque<Option<Box<Entry>>>,
+    places: VecDeque<Option<Box<OperationState>>>,
     /// ID of the first entry.
     base: u64,
     count: usize,
@@ -67,27 +67,27 @@ impl Ops {
     }
 
     /// Sets or replaces the entry for `id`.
-    pub(super) fn put(&mut self, id: OpId, entry: Entry) {
+    pub(super) fn put(&mut self, id: OpId, entry: OperationState) {
         let index = self.index(id).expect("an in-flight operation has an entry");
         let before = self.places[index].replace(Box::new(entry));
         self.count += usize::from(before.is_none());
     }
 
     /// Removes and returns the entry for `id`.
-    pub(super) fn take(&mut self, id: OpId) -> Option<Entry> {
+    pub(super) fn take(&mut self, id: OpId) -> Option<OperationState> {
         let index = self.index(id)?;
         let entry = self.places[index].take()?;
         self.count -= 1;
         Some(*entry)
     }
 
-    pub(super) fn get(&mut self, id: OpId) -> Option<&mut Entry> {
+    pub(super) fn get(&mut self, id: OpId) -> Option<&mut OperationState> {
         let index = self.index(id)?;
         self.places[index].as_deref_mut()
     }
 
     /// Like [`Ops::get`], but returns a shared reference.
-    pub(super) fn get_ref(&self, id: OpId) -> Option<&Entry> {
+    pub(super) fn get_ref(&self, id: OpId) -> Option<&OperationState> {
         self.places[self.index(id)?].as_deref()
     }
 

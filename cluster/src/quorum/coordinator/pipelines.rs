@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::super::op::{Common, OpId};
 use super::super::write::WriteProgress;
 use super::Coordinator;
-use super::ops::Entry;
+use super::ops::OperationState;
 use crate::probe;
 use crate::time::Now;
 
@@ -22,11 +22,11 @@ impl Coordinator {
         loop {
             let id = self.pipelines.remove(common, ended)?;
             match self.ops.get(id) {
-                Some(Entry::Write(write)) => {
+                Some(OperationState::Write(write)) => {
                     write.is_blocked = false;
                     return Some((id, write.evaluate()));
                 }
-                Some(Entry::Read(read)) => {
+                Some(OperationState::Read(read)) => {
                     read.is_blocked = false;
                     let progress = read.evaluate();
                     self.on_reading(now, id, progress);
@@ -41,7 +41,7 @@ impl Coordinator {
     /// Resends the first write of a pipeline with a higher version, followed by all later
     /// operations.
     pub(super) fn retry_pipeline(&mut self, now: Now, first: OpId) {
-        let Some(Entry::Write(write)) = self.ops.get_ref(first) else {
+        let Some(OperationState::Write(write)) = self.ops.get_ref(first) else {
             unreachable!("the operation is a write")
         };
         let ops = self.pipelines.of(&write.common);
@@ -61,14 +61,14 @@ impl Coordinator {
         probe!(ops.len() > 1, "pipeline retried");
         for id in ops {
             match self.ops.get(id) {
-                Some(Entry::Write(write)) => {
+                Some(OperationState::Write(write)) => {
                     self.stats.retries += 1;
                     write.retry(self.clock.tick_plain(physical));
                 }
-                Some(Entry::Read(read)) => read.restart(),
+                Some(OperationState::Read(read)) => read.restart(),
                 _ => continue,
             }
-            self.ask_again(now, id);
+            self.resend(now, id);
         }
     }
 }

@@ -7,7 +7,7 @@ use super::super::op::{Common, Level, OpId, Outcome, ReplicaCopy, Status, Target
 use super::super::read::{Leasing, QuorumRead, ReadProgress};
 use super::super::write::{QuorumWrite, WriteProgress};
 use super::changes::ChangeKind;
-use super::ops::{Entry, Waiting};
+use super::ops::{OperationState, Waiting};
 use super::settle::charge_for;
 use super::{
     Archive, Coordinator, CoordinatorOutput, RETRY_DELAY, leases, op_of, request_of, status_of,
@@ -49,7 +49,7 @@ impl Coordinator {
     #[inline]
     pub(super) fn send_read(&mut self, now: Now, id: OpId, read: QuorumRead) {
         let key = Rc::new(encode_key(&read.common.key, Version::ZERO));
-        self.ops.put(id, Entry::Read(read));
+        self.ops.put(id, OperationState::Read(read));
         self.send(now, id, key);
     }
 
@@ -67,7 +67,7 @@ impl Coordinator {
         let mut write = QuorumWrite::new(common, targets, quorum, draft, version);
         write.is_blocked = self.pipelines.add_write(&write.common, id);
         let proposed = write.proposed();
-        self.ops.put(id, Entry::Write(write));
+        self.ops.put(id, OperationState::Write(write));
         self.send(now, id, proposed);
     }
 
@@ -92,7 +92,7 @@ impl Coordinator {
             (ReplyKind::Refused { reason, .. }, _) => (status_of(reason), false),
             _ => return,
         };
-        let Some(Entry::Write(write)) = self.ops.get(id) else { return };
+        let Some(OperationState::Write(write)) = self.ops.get(id) else { return };
         let newer = newer.unwrap_or(Version::ZERO);
         let progress = match (status, write.attempt == attempt) {
             (Status::Superseded, true) => write.on_superseded(from, newer),
@@ -125,7 +125,7 @@ impl Coordinator {
     /// Completes a write. It is logged for catch-up only if a replica confirmed it. Replaying any
     /// other write could make it appear after a deletion that found it on no replica.
     fn end_write(&mut self, now: Now, id: OpId, outcome: Outcome) -> Common {
-        let Some(Entry::Write(mut write)) = self.ops.take(id) else {
+        let Some(OperationState::Write(mut write)) = self.ops.take(id) else {
             unreachable!("the operation is a write")
         };
         if write.targets.yes() > 0 {
@@ -145,9 +145,9 @@ impl Coordinator {
         reply: Reply,
         mutation: Option<&Mutation<'_>>,
     ) {
-        let Some(Entry::Read(read)) = self.ops.get(id) else { return };
+        let Some(OperationState::Read(read)) = self.ops.get(id) else { return };
         if let Leasing::Holds(version) = read.leasing {
-            return self.on_own_copy(now, id, version, reply, mutation);
+            return self.on_lease_read_reply(now, id, version, reply, mutation);
         }
         let progress = match reply.kind {
             ReplyKind::Found { is_in_order } => {
@@ -197,11 +197,11 @@ impl Coordinator {
             ReadProgress::Failed(why) => self.report(id, Outcome::NotApplied(why)),
             ReadProgress::Disagreed => {
                 self.stats.long_reads += 1;
-                let Some(Entry::Read(read)) = self.ops.take(id) else { return };
+                let Some(OperationState::Read(read)) = self.ops.take(id) else { return };
                 return self.queue_change(now, id, read.common, ChangeKind::Read);
             }
         }
-        let Some(Entry::Read(read)) = self.ops.take(id) else {
+        let Some(OperationState::Read(read)) = self.ops.take(id) else {
             unreachable!("the operation is a read")
         };
         self.settle_read(now, id, read);
@@ -210,7 +210,7 @@ impl Coordinator {
     /// Applies expiry to the record that a read found and reports it. Returns false if the read
     /// continues, because the first linearizable read of an expired record needs a consensus round.
     pub(super) fn report_record(&mut self, now: Now, id: OpId, record: Option<Archive>) -> bool {
-        let Some(Entry::Read(read)) = self.ops.get(id) else {
+        let Some(OperationState::Read(read)) = self.ops.get(id) else {
             unreachable!("the operation is a read")
         };
         let level = read.common.level;
@@ -218,7 +218,7 @@ impl Coordinator {
             Err(why) => self.report(id, Outcome::NotApplied(why)),
             Ok(true) if level == Level::Linearizable => {
                 self.stats.long_reads += 1;
-                let Some(Entry::Read(read)) = self.ops.take(id) else {
+                let Some(OperationState::Read(read)) = self.ops.take(id) else {
                     unreachable!("the operation is a read")
                 };
                 self.queue_change(now, id, read.common, ChangeKind::Read);

@@ -10,7 +10,7 @@ use super::super::op::{Common, OpId, Status, Targets};
 use super::super::read::Leasing;
 use super::super::round::{Phase, Round};
 use super::Coordinator;
-use super::ops::Entry;
+use super::ops::OperationState;
 use crate::model::{NodeId, Version};
 use crate::quorum::thresholds::Quorum;
 use crate::time::Now;
@@ -48,7 +48,7 @@ impl Coordinator {
             }
         }
         self.start_due_catch_up(now);
-        self.ask_clocks(now);
+        self.query_clocks(now);
         self.start_if_clocks_known(now);
         self.end_event();
     }
@@ -62,8 +62,8 @@ impl Coordinator {
         for node in view.topology.members.iter().filter(has_lost).map(Member::node) {
             for id in self.ops.ids() {
                 match self.ops.get(id) {
-                    Some(Entry::Write(write)) => write.forget(node),
-                    Some(Entry::Read(read)) => read.forget(node),
+                    Some(OperationState::Write(write)) => write.forget(node),
+                    Some(OperationState::Read(read)) => read.forget(node),
                     _ => {}
                 }
             }
@@ -79,8 +79,8 @@ impl Coordinator {
             |common: &Common, targets: &Targets| targets.since() != view.since(common.token);
         for id in self.ops.ids() {
             let moves = match self.ops.get(id) {
-                Some(Entry::Write(write)) => is_moved(&write.common, &write.targets),
-                Some(Entry::Read(read)) => is_moved(&read.common, &read.targets),
+                Some(OperationState::Write(write)) => is_moved(&write.common, &write.targets),
+                Some(OperationState::Read(read)) => is_moved(&read.common, &read.targets),
                 _ => false,
             };
             if moves {
@@ -97,13 +97,13 @@ impl Coordinator {
 
     /// Retargets a read or write to the current replicas of its key.
     fn move_op(&mut self, now: Now, id: OpId) {
-        self.ask_again(now, id);
+        self.resend(now, id);
         match self.ops.get(id) {
-            Some(Entry::Write(write)) => {
+            Some(OperationState::Write(write)) => {
                 let progress = write.evaluate();
                 self.on_writing(now, id, progress);
             }
-            Some(Entry::Read(read)) => {
+            Some(OperationState::Read(read)) => {
                 let progress = read.evaluate();
                 self.on_reading(now, id, progress);
             }
@@ -114,17 +114,17 @@ impl Coordinator {
     }
 
     /// Sends a read or write to the replicas that have not received it or that asked for a retry.
-    pub(super) fn ask_again(&mut self, now: Now, id: OpId) {
+    pub(super) fn resend(&mut self, now: Now, id: OpId) {
         let Some(view) = self.view.clone() else { return };
         let rule = self.rule();
         let mutation = match self.ops.get(id) {
-            Some(Entry::Write(write)) => {
+            Some(OperationState::Write(write)) => {
                 let set = view.placement.set(write.common.token);
                 write.quorum = Quorum::to_write(write.common.level, set, rule);
                 write.move_to(set);
                 write.proposed()
             }
-            Some(Entry::Read(read)) => {
+            Some(OperationState::Read(read)) => {
                 // On a retry, replicas grant no lease, or one for a different replica set.
                 if let Leasing::Holds(_) = std::mem::replace(&mut read.leasing, Leasing::No) {
                     return self.read_majority(now, id);
@@ -150,11 +150,11 @@ impl Coordinator {
     pub(super) fn retry(&mut self, now: Now, id: OpId) {
         if self.rounds.contains_key(&id) {
             self.retry_round(now, id);
-        } else if matches!(self.ops.get_ref(id), Some(Entry::Write(write)) if write.is_contended())
+        } else if matches!(self.ops.get_ref(id), Some(OperationState::Write(write)) if write.is_contended())
         {
             self.retry_pipeline(now, id);
         } else {
-            self.ask_again(now, id);
+            self.resend(now, id);
         }
     }
 
@@ -164,12 +164,12 @@ impl Coordinator {
         let is_unasked = |targets: &Targets| targets.status(node) == Some(Status::Unsent);
         for id in self.ops.ids() {
             let can_ask = match self.ops.get(id) {
-                Some(Entry::Write(write)) => is_unasked(&write.targets),
-                Some(Entry::Read(read)) => is_unasked(&read.targets),
+                Some(OperationState::Write(write)) => is_unasked(&write.targets),
+                Some(OperationState::Read(read)) => is_unasked(&read.targets),
                 _ => false,
             };
             if can_ask {
-                self.ask_again(now, id);
+                self.resend(now, id);
             }
         }
         let is_asking = |it: &Round| matches!(it.phase, Phase::Preparing | Phase::Accepting);
@@ -191,15 +191,21 @@ impl Coordinator {
         self.leases.lose(node);
         for id in self.ops.ids() {
             match self.ops.get(id) {
-                Some(Entry::Write(write)) if write.targets.status(node) == Some(Status::Asked) => {
+                Some(OperationState::Write(write))
+                    if write.targets.status(node) == Some(Status::Asked) =>
+                {
                     let progress = write.on_answer(node, Status::Lost, false);
                     self.on_writing(now, id, progress);
                 }
-                Some(Entry::Read(read)) if read.targets.status(node) == Some(Status::Asked) => {
+                Some(OperationState::Read(read))
+                    if read.targets.status(node) == Some(Status::Asked) =>
+                {
                     let progress = read.on_failure(node, Status::Lost);
                     self.on_reading(now, id, progress);
                 }
-                Some(Entry::Repair(peer, _)) if *peer == node => self.end_repair(now, id, false),
+                Some(OperationState::Repair(peer, _)) if *peer == node => {
+                    self.end_repair(now, id, false)
+                }
                 _ => {}
             }
         }

@@ -29,7 +29,7 @@ fn concurrent_changes_of_one_key_add_up() {
     let mut ops = Vec::new();
     for _ in 0..20 {
         for at in 1..=3 {
-            ops.push(cluster.begin(at, b"n", Level::Linearizable, Work::Change));
+            ops.push(cluster.begin(at, b"n", Level::Linearizable, OperationKind::Change));
         }
     }
     cluster.run();
@@ -106,7 +106,7 @@ fn abandoned_promise_does_not_block_repair() {
     let mut cluster = Cluster::new(3);
     cluster.write(1, b"n", b"1", Level::All);
     // Three replicas promise, and then the proposer stops.
-    cluster.begin(2, b"n", Level::Linearizable, Work::Change);
+    cluster.begin(2, b"n", Level::Linearizable, OperationKind::Change);
     cluster.deliver_one();
     cluster.down.insert(NodeId(1));
     cluster.deliver_one();
@@ -188,12 +188,12 @@ fn first_reachable_replica_is_the_preferred_proposer() {
 #[test]
 fn write_below_promise_is_retried_above_it() {
     let mut cluster = Cluster::new(3);
-    let change = cluster.begin(1, b"k", Level::Linearizable, Work::Change);
+    let change = cluster.begin(1, b"k", Level::Linearizable, OperationKind::Change);
     // The replicas have promised but not yet accepted.
     for _ in 0..3 {
         cluster.deliver_one();
     }
-    let write = Work::Write(Draft::new(b"k", Some(b"7"), None));
+    let write = OperationKind::Write(Draft::new(b"k", Some(b"7"), None));
     let write = cluster.begin(2, b"k", Level::All, write);
     cluster.run();
     assert!(is_acknowledged(&cluster.ends[&change]));
@@ -206,9 +206,10 @@ fn write_below_promise_is_retried_above_it() {
 #[test]
 fn change_starts_at_once_and_successors_wait() {
     let mut cluster = Cluster::new(3);
-    let ops: Vec<_> =
-        (0..3).map(|_| cluster.begin(1, b"n", Level::Linearizable, Work::Change)).collect();
-    let read = cluster.begin(1, b"n", Level::Quorum, Work::Read);
+    let ops: Vec<_> = (0..3)
+        .map(|_| cluster.begin(1, b"n", Level::Linearizable, OperationKind::Change))
+        .collect();
+    let read = cluster.begin(1, b"n", Level::Quorum, OperationKind::Read);
     cluster.run();
     assert!(ops.iter().all(|op| is_acknowledged(&cluster.ends[op])));
     assert_eq!(cluster.ends[&read], text("3"));
@@ -236,7 +237,7 @@ fn node_with_fast_clock_rejects_writes() {
 #[test]
 fn paused_node_is_not_judged_ahead() {
     let mut cluster = Cluster::new(3);
-    let read = cluster.begin(1, b"k", Level::All, Work::Read);
+    let read = cluster.begin(1, b"k", Level::All, OperationKind::Read);
     // Both replicas have replied and sent other frames, but the node reads none of them for 3 s.
     while cluster.wire.iter().any(|(_, to, _)| *to != NodeId(1)) {
         cluster.deliver_one();
@@ -278,13 +279,13 @@ fn write_below_a_flush_is_retried_above() {
 #[test]
 fn timed_out_change_stays_in_its_round() {
     let mut cluster = Cluster::new(3);
-    let first = cluster.begin(1, b"n", Level::Linearizable, Work::Change);
+    let first = cluster.begin(1, b"n", Level::Linearizable, OperationKind::Change);
     // The deadline must not coincide with a retry. It passes while all replicas have rejected the
     // request.
     cluster.now = cluster.now + Duration::from_millis(5);
-    let early = cluster.begin(1, b"n", Level::Linearizable, Work::Change);
+    let early = cluster.begin(1, b"n", Level::Linearizable, OperationKind::Change);
     cluster.now = Instant::ZERO + CONFIG.request_timeout / 2;
-    let late = cluster.begin(1, b"n", Level::Linearizable, Work::Change);
+    let late = cluster.begin(1, b"n", Level::Linearizable, OperationKind::Change);
     while !cluster.ends.contains_key(&first) {
         assert!(cluster.deliver_one());
     }

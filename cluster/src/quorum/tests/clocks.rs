@@ -11,8 +11,8 @@ use crate::time::WallTime;
 use crate::topology::Change;
 use crate::wire::message::{PeerRequestKind, ReplyKind};
 
-fn put() -> Work {
-    Work::Write(Draft::new(b"k", Some(b"v"), None))
+fn put() -> OperationKind {
+    OperationKind::Write(Draft::new(b"k", Some(b"v"), None))
 }
 
 /// Returns the clock requests sent since the last call, as node and request ID.
@@ -26,8 +26,8 @@ fn versions_wait_for_a_majority_of_clocks() {
     let asked = clocks_asked(&mut script);
     assert_eq!(asked.len(), 4, "it asks as soon as it knows whom");
     let write = script.begin(b"k", Level::Quorum, put());
-    let change = script.begin(b"k", Level::Linearizable, Work::Change);
-    let read = script.begin(b"k", Level::Quorum, Work::Read);
+    let change = script.begin(b"k", Level::Linearizable, OperationKind::Change);
+    let read = script.begin(b"k", Level::Quorum, OperationKind::Read);
     assert!(script.asked.is_empty(), "what comes behind a write keeps its order");
     let wall = script.now().wall;
     script.show_clock(asked[0].0, asked[0].1, wall);
@@ -47,7 +47,7 @@ fn timeout_waiting_for_clocks_is_not_applied() {
     let mut script = Script::of_silent_clocks(3);
     let ops = [
         script.begin(b"k", Level::One, put()),
-        script.begin(b"k", Level::Linearizable, Work::Change),
+        script.begin(b"k", Level::Linearizable, OperationKind::Change),
     ];
     script.run_for(CONFIG.request_timeout * 2);
     for op in ops {
@@ -56,7 +56,7 @@ fn timeout_waiting_for_clocks_is_not_applied() {
     assert!(script.asked.is_empty());
     assert!(clocks_asked(&mut script).len() > 10, "it asks again and again");
     // A read needs no version.
-    script.begin(b"k", Level::Quorum, Work::Read);
+    script.begin(b"k", Level::Quorum, OperationKind::Read);
     assert_eq!(script.last().1.kind, PeerRequestKind::Read);
 }
 
@@ -71,7 +71,7 @@ fn clock_ahead_from_start_gives_no_version() {
         script.show_clock(node, request, wall);
     }
     assert_eq!(script.ends[&write], End::Done(Outcome::NotApplied(Why::ClockAhead)));
-    let read = script.begin(b"k", Level::One, Work::Read);
+    let read = script.begin(b"k", Level::One, OperationKind::Read);
     script.reply(1, ReplyKind::Found { is_in_order: true }, None);
     assert_eq!(script.ends[&read], End::Value(None));
     assert!(script.coordinator.clock_mut().latest().wall() < script.now().wall - ahead);
@@ -103,7 +103,7 @@ fn versions_far_ahead_are_withheld() {
     let mut script = Script::new(3);
     let far = script.now().wall + Duration::from_secs(3_600);
     script.coordinator.clock_mut().pass(Timestamp::from_wall(far));
-    for (level, work) in [(Level::One, put()), (Level::Linearizable, Work::Change)] {
+    for (level, work) in [(Level::One, put()), (Level::Linearizable, OperationKind::Change)] {
         let op = script.begin(b"k", level, work);
         assert_eq!(script.ends[&op], End::Done(Outcome::NotApplied(Why::VersionsAhead)));
     }
@@ -131,7 +131,7 @@ fn versions_are_not_reused_after_restart() {
     assert_eq!(script.ends[&early], unheard, "it would wait beyond its deadline");
     script.run_for(Duration::from_millis(100));
     let write = script.begin(b"k", Level::Quorum, put());
-    let read = script.begin(b"k", Level::Quorum, Work::Read);
+    let read = script.begin(b"k", Level::Quorum, OperationKind::Read);
     assert!(script.asked.is_empty());
     script.run_for(CONFIG.drift_max * 2 - Duration::from_millis(100));
     let (_, ask, archive) = &script.asked[0];

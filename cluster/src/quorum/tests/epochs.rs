@@ -33,7 +33,7 @@ fn readdressed() -> Topology {
 fn promises_of_former_replicas_are_ignored() {
     let (after, key) = joined();
     let mut script = Script::new(3);
-    let op = script.begin(&key, Level::Linearizable, Work::Change);
+    let op = script.begin(&key, Level::Linearizable, OperationKind::Change);
     script.reply(1, promised(), None);
     assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
     let before = proposed(&script.last().2).version;
@@ -62,7 +62,7 @@ fn promises_of_former_replicas_are_ignored() {
 fn accept_before_migration_is_uncertain() {
     let (after, key) = joined();
     let mut script = Script::new(3);
-    let op = script.begin(&key, Level::Linearizable, Work::Change);
+    let op = script.begin(&key, Level::Linearizable, OperationKind::Change);
     let base = record(&key, b"x", 5);
     script.reply(1, promised(), Some(&base));
     script.reply(2, promised(), Some(&base));
@@ -82,7 +82,7 @@ fn accept_before_migration_is_uncertain() {
 #[test]
 fn unrelated_topology_change_leaves_the_round_alone() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Linearizable, Work::Change);
+    let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
     script.reply(1, promised(), None);
     let request = script.last().1.request;
     script.refuse(3, Reason::Epoch);
@@ -100,7 +100,7 @@ fn unrelated_topology_change_leaves_the_round_alone() {
 #[test]
 fn replica_change_restarts_the_round() {
     let mut script = Script::new(3);
-    script.begin(b"k", Level::Linearizable, Work::Change);
+    script.begin(b"k", Level::Linearizable, OperationKind::Change);
     let request = script.last().1.request;
     let mut later = readdressed();
     later.epoch += 1;
@@ -116,7 +116,7 @@ fn replica_change_restarts_the_round() {
 fn former_replicas_writes_are_remembered_not_counted() {
     let (after, key) = joined();
     let mut script = Script::new(3);
-    let work = Work::Write(Draft::new(&key, Some(b"v"), None));
+    let work = OperationKind::Write(Draft::new(&key, Some(b"v"), None));
     let op = script.begin(&key, Level::Quorum, work.clone());
     let written = ReplyKind::Written { replaced: false };
     script.reply(2, written, None);
@@ -142,7 +142,7 @@ fn former_replicas_writes_are_remembered_not_counted() {
 fn former_replicas_answers_do_not_count() {
     let (after, key) = joined();
     let mut script = Script::new(3);
-    let op = script.begin(&key, Level::All, Work::Read);
+    let op = script.begin(&key, Level::All, OperationKind::Read);
     let old = record(&key, b"old", 5);
     // Of two equal replies, only the first is retained in full.
     script.reply(2, found(), Some(&old));

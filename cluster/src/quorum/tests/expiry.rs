@@ -9,7 +9,7 @@ use crate::mutation::{self, Draft, Mutation};
 use crate::time::WallTime;
 
 /// Returns the key's record on each node: its version and whether it has a value.
-fn copies(cluster: &Cluster, key: &[u8]) -> Vec<Option<(Version, bool)>> {
+fn replica_versions(cluster: &Cluster, key: &[u8]) -> Vec<Option<(Version, bool)>> {
     let of = |node: &kit::Node| {
         let bytes = node.store.records.get(key)?;
         let record = mutation::access(bytes).unwrap();
@@ -20,7 +20,7 @@ fn copies(cluster: &Cluster, key: &[u8]) -> Vec<Option<(Version, bool)>> {
 
 fn write(cluster: &mut Cluster, at: u16, ttl: Duration, level: Level) -> WallTime {
     let expires_at = cluster.wall() + ttl;
-    let work = Work::Write(Draft::new(b"k", Some(b"1"), Some(expires_at)));
+    let work = OperationKind::Write(Draft::new(b"k", Some(b"1"), Some(expires_at)));
     let op = cluster.begin(at, b"k", level, work);
     cluster.run_briefly();
     assert!(is_acknowledged(&cluster.ends[&op]), "{:?}", cluster.ends[&op]);
@@ -28,7 +28,7 @@ fn write(cluster: &mut Cluster, at: u16, ttl: Duration, level: Level) -> WallTim
 }
 
 fn read(cluster: &mut Cluster, at: u16, level: Level) -> End {
-    let op = cluster.begin(at, b"k", level, Work::Read);
+    let op = cluster.begin(at, b"k", level, OperationKind::Read);
     cluster.run_briefly();
     cluster.ends[&op].clone()
 }
@@ -56,12 +56,12 @@ fn linearizable_expiry_holds_for_lagging_clocks() {
 fn weak_read_of_expired_key_writes_nothing() {
     let mut cluster = Cluster::new(3);
     write(&mut cluster, 1, Duration::from_secs(1), Level::All);
-    let before = copies(&cluster, b"k");
+    let before = replica_versions(&cluster, b"k");
     cluster.wait(Duration::from_secs(2));
     for level in [Level::One, Level::Quorum, Level::All] {
         assert_eq!(read(&mut cluster, 2, level), End::Value(None), "{level:?}");
     }
-    assert_eq!(copies(&cluster, b"k"), before);
+    assert_eq!(replica_versions(&cluster, b"k"), before);
 }
 
 /// A linearizable read does not delete a key that has expired only on a wrong clock.
@@ -74,7 +74,7 @@ fn wrong_clock_expires_no_key_linearizably() {
     cluster.down.clear();
     cluster.wait(Duration::from_millis(5));
     assert_eq!(read(&mut cluster, 1, Level::One), text("1"));
-    cluster.begin(1, b"other", Level::All, Work::Read);
+    cluster.begin(1, b"other", Level::All, OperationKind::Read);
     cluster.run_briefly();
     cluster.ahead_ms.insert(NodeId(1), 3_600_000);
     // Node 2 has an older record than node 1, whose clock is an hour ahead.
@@ -101,7 +101,7 @@ fn change_judges_expiry_by_the_proposer() {
         cluster.ahead_ms.insert(NodeId(1), -ahead_ms);
         write(&mut cluster, 2, Duration::from_secs(1), Level::All);
         cluster.wait(Duration::from_millis(800));
-        let change = cluster.begin(2, b"k", Level::Linearizable, Work::Change);
+        let change = cluster.begin(2, b"k", Level::Linearizable, OperationKind::Change);
         cluster.run_briefly();
         assert!(is_acknowledged(&cluster.ends[&change]));
         assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("2"), "{ahead_ms} ms");
@@ -148,9 +148,9 @@ fn freed_value_counts_as_expired() {
     }
     assert_eq!(read(&mut cluster, 1, Level::Quorum), End::Value(None));
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), End::Value(None));
-    let chosen = copies(&cluster, b"k");
+    let chosen = replica_versions(&cluster, b"k");
     assert_eq!(read(&mut cluster, 3, Level::Linearizable), End::Value(None));
-    assert_eq!(copies(&cluster, b"k"), chosen, "it ends once");
+    assert_eq!(replica_versions(&cluster, b"k"), chosen, "it ends once");
 }
 
 /// A read-modify-write that leaves an expired key unchanged still deletes it for all clients.
@@ -161,7 +161,7 @@ fn change_of_expired_key_deletes_it_everywhere() {
     write(&mut cluster, 2, Duration::from_secs(1), Level::All);
     cluster.wait(Duration::from_millis(800));
     cluster.computed = Some(Computed::Keep);
-    let change = cluster.begin(1, b"k", Level::Linearizable, Work::Change);
+    let change = cluster.begin(1, b"k", Level::Linearizable, OperationKind::Change);
     cluster.run_briefly();
     assert!(is_acknowledged(&cluster.ends[&change]));
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), End::Value(None));
@@ -198,7 +198,7 @@ fn lagging_clock_shows_no_expired_value() {
         let end = read(&mut cluster, 1, level);
         assert_eq!(end, End::Done(Outcome::NotApplied(Why::ClockBehind)), "{level:?}");
     }
-    let change = cluster.begin(1, b"k", Level::Linearizable, Work::Change);
+    let change = cluster.begin(1, b"k", Level::Linearizable, OperationKind::Change);
     cluster.run_briefly();
     assert!(!is_acknowledged(&cluster.ends[&change]), "it would have brought it back");
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));

@@ -167,7 +167,7 @@ impl Cluster {
         at: u16,
         key: &[u8],
         level: Level,
-        work: Work,
+        work: OperationKind,
     ) -> (NodeId, OpId) {
         let at = NodeId(at);
         let now = self.now(at);
@@ -339,12 +339,12 @@ impl Cluster {
     }
 
     pub(super) fn read(&mut self, at: u16, key: &[u8], level: Level) -> End {
-        let op = self.begin(at, key, level, Work::Read);
+        let op = self.begin(at, key, level, OperationKind::Read);
         self.end(op)
     }
 
     pub(super) fn write(&mut self, at: u16, key: &[u8], value: &[u8], level: Level) -> End {
-        let work = Work::Write(Draft::new(key, Some(value), None));
+        let work = OperationKind::Write(Draft::new(key, Some(value), None));
         let op = self.begin(at, key, level, work);
         self.end(op)
     }

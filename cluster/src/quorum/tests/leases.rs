@@ -43,7 +43,7 @@ fn leased(script: &mut Script, from: u16, holder: u16, kind: ReplyKind, it: Opti
 fn holder(key: &[u8]) -> Script {
     let mut script = Script::with(LEASING);
     script.view(topology(3, 3));
-    let read = script.begin(key, Level::Linearizable, Work::Read);
+    let read = script.begin(key, Level::Linearizable, OperationKind::Read);
     script.reply(1, found(), Some(&record(key, b"v", 5)));
     script.run_for(ms(100));
     leased(&mut script, 2, 1, found(), Some(&record(key, b"v", 5)));
@@ -53,7 +53,7 @@ fn holder(key: &[u8]) -> Script {
 
 /// Starts a read, and returns the number of replicas that it is sent to.
 fn asked_count(script: &mut Script, key: &[u8]) -> usize {
-    script.begin(key, Level::Linearizable, Work::Read);
+    script.begin(key, Level::Linearizable, OperationKind::Read);
     script.last().0.len()
 }
 
@@ -61,7 +61,7 @@ fn asked_count(script: &mut Script, key: &[u8]) -> usize {
 fn holder_reads_only_its_local_replica() {
     let key = key_of(1);
     let mut script = holder(&key);
-    let read = script.begin(&key, Level::Linearizable, Work::Read);
+    let read = script.begin(&key, Level::Linearizable, OperationKind::Read);
     assert_eq!(script.last().0, [NodeId(1)]);
     script.reply(1, found(), Some(&record(&key, b"v", 5)));
     assert_eq!(script.ends[&read], End::Value(Some(b"v".to_vec())));
@@ -73,10 +73,10 @@ fn holder_reads_only_its_local_replica() {
 #[test]
 fn changed_or_refused_copy_takes_a_majority() {
     let key = key_of(1);
-    let refused = ReplyKind::Refused { epoch: 0, reason: Reason::Behind };
+    let refused = ReplyKind::Refused { epoch: 0, reason: Reason::Recovering };
     for (kind, own) in [(found(), Some(record(&key, b"w", 6))), (found(), None), (refused, None)] {
         let mut script = holder(&key);
-        let read = script.begin(&key, Level::Linearizable, Work::Read);
+        let read = script.begin(&key, Level::Linearizable, OperationKind::Read);
         script.reply(1, kind, own.as_ref());
         assert_eq!((script.ends.get(&read), script.last().0.len()), (None, 3));
     }
@@ -105,7 +105,7 @@ fn lease_ends_by_either_clock() {
             Slot::of(&key).first(),
             &key,
             Level::Linearizable,
-            Work::Read,
+            OperationKind::Read,
         );
         script.drain();
         assert_eq!(script.last().0.len(), 3);
@@ -118,7 +118,7 @@ fn suspended_holder_takes_no_old_grant() {
     let key = key_of(1);
     let mut script = Script::with(LEASING);
     script.view(topology(3, 3));
-    script.begin(&key, Level::Linearizable, Work::Read);
+    script.begin(&key, Level::Linearizable, OperationKind::Read);
     script.reply(1, found(), None);
     let now = Now::new(script.now, script.now().wall + ms(400));
     let lease = Some(Lease { holder: NodeId(1), left_ms: 500 });
@@ -131,7 +131,7 @@ fn suspended_holder_takes_no_old_grant() {
         Slot::of(&key).first(),
         &key,
         Level::Linearizable,
-        Work::Read,
+        OperationKind::Read,
     );
     script.drain();
     assert_eq!(script.last().0.len(), 3);
@@ -162,14 +162,14 @@ fn answer_without_a_grant_gives_no_lease() {
     let key = key_of(1);
     let mut script = Script::with(LEASING);
     script.view(topology(3, 3));
-    script.begin(&key, Level::Linearizable, Work::Read);
+    script.begin(&key, Level::Linearizable, OperationKind::Read);
     script.reply(1, found(), None);
     script.reply(2, found(), None);
     assert_eq!(asked_count(&mut script, &key), 3);
 }
 
 /// Starts an operation on node 1, to which nodes 1 and 2 reply. Node 2 names a lease of node 3.
-fn waiting(level: Level, work: Work, kind: ReplyKind) -> (Script, OpId) {
+fn waiting(level: Level, work: OperationKind, kind: ReplyKind) -> (Script, OpId) {
     let mut script = Script::new(3);
     let op = script.begin(b"k", level, work);
     script.reply(1, kind, None);
@@ -177,14 +177,14 @@ fn waiting(level: Level, work: Work, kind: ReplyKind) -> (Script, OpId) {
     (script, op)
 }
 
-fn write() -> Work {
-    Work::Write(Draft::new(b"k", Some(b"v"), None))
+fn write() -> OperationKind {
+    OperationKind::Write(Draft::new(b"k", Some(b"v"), None))
 }
 
 #[test]
 fn operation_waits_for_holder_or_lease_end() {
     for (level, work, kind) in
-        [(Level::Quorum, write(), WRITTEN), (Level::Linearizable, Work::Read, found())]
+        [(Level::Quorum, write(), WRITTEN), (Level::Linearizable, OperationKind::Read, found())]
     {
         let (mut script, op) = waiting(level, work.clone(), kind);
         assert!(!script.ends.contains_key(&op));
@@ -202,7 +202,7 @@ fn operation_waits_for_holder_or_lease_end() {
 
 #[test]
 fn read_at_quorum_does_not_wait() {
-    let (script, op) = waiting(Level::Quorum, Work::Read, found());
+    let (script, op) = waiting(Level::Quorum, OperationKind::Read, found());
     assert_eq!(script.ends[&op], End::Value(None));
 }
 
@@ -240,7 +240,7 @@ fn repaired_holder_counts_for_no_quorum() {
 
 #[test]
 fn holder_that_preempts_a_promise_causes_retry() {
-    let (mut script, _) = waiting(Level::Linearizable, Work::Change, promised());
+    let (mut script, _) = waiting(Level::Linearizable, OperationKind::Change, promised());
     script.preempted(3);
     script.run_until_asked(PeerRequestKind::Prepare);
     assert!(script.now < Instant::ZERO + ms(100));

@@ -9,8 +9,8 @@ use crate::wire::message::Reason;
 
 const KEY: &[u8] = b"k";
 
-fn set(value: &str) -> Work {
-    Work::Write(Draft::new(KEY, Some(value.as_bytes()), None))
+fn set(value: &str) -> OperationKind {
+    OperationKind::Write(Draft::new(KEY, Some(value.as_bytes()), None))
 }
 
 fn replicas(cluster: &Cluster) -> Vec<u16> {
@@ -86,7 +86,7 @@ fn write_neither_loses_to_rounds_nor_starves() {
     for _ in 0..4 {
         let delayed = std::mem::take(&mut cluster.wire);
         cluster.now = cluster.now + Duration::from_millis(5);
-        cluster.begin(replicas[0], KEY, Level::Linearizable, Work::Change);
+        cluster.begin(replicas[0], KEY, Level::Linearizable, OperationKind::Change);
         while cluster.deliver_one() {}
         cluster.wire = delayed;
         (0..cluster.wire.len() * 2).for_each(|_| _ = cluster.deliver_one());
@@ -102,7 +102,7 @@ fn write_neither_loses_to_rounds_nor_starves() {
 fn pipeline_keeps_its_order_across_a_retry() {
     let (mut cluster, other) = after_write_with_fast_clock();
     let mut begin = |work| cluster.begin(other, KEY, Level::Quorum, work);
-    let ops = [set("1"), Work::Read, set("2"), Work::Read].map(&mut begin);
+    let ops = [set("1"), OperationKind::Read, set("2"), OperationKind::Read].map(&mut begin);
     cluster.run();
     assert_eq!([&cluster.ends[&ops[1]], &cluster.ends[&ops[3]]], [&text("1"), &text("2")]);
     assert_eq!(cluster.read(other, KEY, Level::All), text("2"));
@@ -126,7 +126,7 @@ fn other_clients_do_not_wait_for_a_write() {
     cluster.down.insert(NodeId(3));
     let write = cluster.begin(1, KEY, Level::All, set("1"));
     cluster.client = ClientId(1);
-    let read = cluster.begin(1, KEY, Level::Quorum, Work::Read);
+    let read = cluster.begin(1, KEY, Level::Quorum, OperationKind::Read);
     cluster.run_briefly();
     assert!(cluster.ends.contains_key(&read) && !cluster.ends.contains_key(&write));
 }
@@ -148,7 +148,7 @@ fn delete_nothing(cluster: &mut Cluster) -> usize {
     cluster.now = cluster.now + Duration::from_millis(1);
     cluster.computed = Some(Computed::KeepDeleted);
     let at = replicas(cluster)[0];
-    let delete = cluster.begin(at, KEY, Level::Linearizable, Work::Change);
+    let delete = cluster.begin(at, KEY, Level::Linearizable, OperationKind::Change);
     cluster.run_briefly();
     assert!(is_acknowledged(&cluster.ends[&delete]));
     cluster.nodes.values().map(|node| node.store.records.len()).sum()

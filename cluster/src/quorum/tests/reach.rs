@@ -15,7 +15,7 @@ use crate::wire::message::{PeerRequestKind, Reason, ReplyKind};
 const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
 
 fn write(script: &mut Script, level: Level) -> OpId {
-    script.begin(b"k", level, Work::Write(Draft::new(b"k", Some(b"v"), None)))
+    script.begin(b"k", level, OperationKind::Write(Draft::new(b"k", Some(b"v"), None)))
 }
 
 fn lag(script: &Script) -> Option<u64> {
@@ -48,7 +48,7 @@ fn answer_counts_after_its_replica_is_lost() {
     script.reply(3, WRITTEN, None);
     assert!(is_acknowledged(&script.ends[&op]));
 
-    let op = script.begin(b"k", Level::All, Work::Read);
+    let op = script.begin(b"k", Level::All, OperationKind::Read);
     script.reply(1, found(), Some(&record(b"k", b"v", 5)));
     script.lose(1);
     script.reply(2, found(), None);
@@ -65,11 +65,11 @@ fn lost_replica_is_not_waited_for() {
     script.lose(2);
     assert_eq!(script.ends[&op], End::Done(Outcome::Unknown(why)), "it may have done it");
 
-    let op = script.begin(b"k", Level::All, Work::Read);
+    let op = script.begin(b"k", Level::All, OperationKind::Read);
     script.lose(2);
     assert_eq!(script.ends[&op], not_applied(why));
 
-    let op = script.begin(b"k", Level::Linearizable, Work::Change);
+    let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
     script.lose(2);
     assert!(!script.ends.contains_key(&op));
     script.lose(3);
@@ -81,7 +81,7 @@ fn lost_replica_is_not_waited_for() {
 fn busy_replicas_are_asked_again_together() {
     for level in [Level::All, Level::Linearizable] {
         let mut script = Script::new(3);
-        script.begin(b"k", level, Work::Read);
+        script.begin(b"k", level, OperationKind::Read);
         script.refuse(3, Reason::Epoch);
         // The replica keeps its rejected status while it is unreachable.
         script.reach(&[1, 2]);
@@ -99,7 +99,7 @@ fn busy_replicas_are_asked_again_together() {
 fn round_succeeds_with_bare_majority() {
     let mut script = Script::new(3);
     script.reach(&[1, 2]);
-    let op = script.begin(b"k", Level::Linearizable, Work::Change);
+    let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
     assert_eq!(
         (&script.last().0[..], script.last().1.kind),
         (&[NodeId(1), NodeId(2)][..], PeerRequestKind::Prepare)
@@ -167,7 +167,7 @@ fn unconfirmed_catch_up_write_is_resent() {
 #[test]
 fn only_unready_replicas_are_asked_again() {
     let mut script = Script::new(3);
-    let alone = script.begin(b"k", Level::One, Work::Read);
+    let alone = script.begin(b"k", Level::One, OperationKind::Read);
     assert_eq!(script.last().0, [NodeId(1)], "its own replica is enough");
     script.refuse(1, Reason::Epoch);
     script.run_until_asked(PeerRequestKind::Read);
@@ -175,7 +175,7 @@ fn only_unready_replicas_are_asked_again() {
     script.reply(1, found(), Some(&record(b"k", b"v", 5)));
     assert_eq!(script.ends[&alone], text("v"));
 
-    let most = script.begin(b"k", Level::Quorum, Work::Read);
+    let most = script.begin(b"k", Level::Quorum, OperationKind::Read);
     script.refuse(3, Reason::Epoch);
     script.run_until_asked(PeerRequestKind::Read);
     assert_eq!(script.last().0, [NodeId(3)]);
@@ -221,7 +221,7 @@ fn preempted_write_is_retried_above() {
 #[test]
 fn flush_voids_earlier_promises() {
     let mut script = Script::new(3);
-    script.begin(b"k", Level::Linearizable, Work::Change);
+    script.begin(b"k", Level::Linearizable, OperationKind::Change);
     script.reply(1, promised(), None);
     let before = script.last().1.request;
     let at = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
@@ -237,7 +237,7 @@ fn flush_voids_earlier_promises() {
 fn flush_voids_possibly_accepted_values() {
     for is_accepted in [true, false] {
         let mut script = Script::new(3);
-        let op = script.begin(b"k", Level::Linearizable, Work::Change);
+        let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
         script.reply(1, promised(), None);
         script.reply(2, promised(), None);
         if is_accepted {
@@ -256,7 +256,7 @@ fn flush_voids_possibly_accepted_values() {
 
 /// Starts a linearizable read that must propose a record because only one replica has it.
 fn read_that_proposes(script: &mut Script) -> OpId {
-    let op = script.begin(b"k", Level::Linearizable, Work::Read);
+    let op = script.begin(b"k", Level::Linearizable, OperationKind::Read);
     let newer = record(b"k", b"x", 5);
     for kind in [found(), promised()] {
         script.reply(1, kind, None);
@@ -289,7 +289,7 @@ fn failed_read_is_never_unknown() {
 #[test]
 fn change_deferred_by_all_is_not_applied() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Linearizable, Work::Change);
+    let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
     script.reply(1, promised(), None);
     script.reply(2, promised(), None);
     assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
@@ -306,7 +306,7 @@ fn change_deferred_by_all_is_not_applied() {
 #[test]
 fn sent_change_times_out_as_unknown() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Linearizable, Work::Change);
+    let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
     script.reply(1, promised(), None);
     script.reply(2, promised(), None);
     script.reply(2, ReplyKind::Accepted, None);
@@ -319,7 +319,7 @@ fn sent_change_times_out_as_unknown() {
 #[test]
 fn preempted_round_backs_off_up_to_bound() {
     let mut script = Script::new(3);
-    script.begin(b"k", Level::Linearizable, Work::Change);
+    script.begin(b"k", Level::Linearizable, OperationKind::Change);
     let mut pauses = Vec::new();
     for _ in 0..12 {
         for replica in 1..=3 {
@@ -344,8 +344,8 @@ fn reconnected_replica_is_asked_for_pending_work() {
         cluster.write(1, b"k", b"v", level);
         cluster.set_down(2, true);
         cluster.down.insert(NodeId(3));
-        let read = cluster.begin(1, b"k", level, Work::Read);
-        let write = Work::Write(Draft::new(b"other", Some(b"w"), None));
+        let read = cluster.begin(1, b"k", level, OperationKind::Read);
+        let write = OperationKind::Write(Draft::new(b"other", Some(b"w"), None));
         let write = cluster.begin(1, b"other", level, write);
         cluster.run_briefly();
         assert_eq!((cluster.ends.get(&read), cluster.ends.get(&write)), (None, None));

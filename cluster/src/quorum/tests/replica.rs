@@ -408,13 +408,13 @@ fn replica_serves_only_its_slots_and_epoch() {
     let refused = |reason| ReplyKind::Refused { epoch, reason };
     for kind in kinds {
         let mut one = One::new();
-        for replica_state in [ReplicaState::Frozen, ReplicaState::Empty, ReplicaState::Behind] {
+        for replica_state in [ReplicaState::Frozen, ReplicaState::Empty, ReplicaState::Recovering] {
             one.replica_state = replica_state;
             let reason = match replica_state {
                 ReplicaState::Frozen => Reason::Frozen,
                 ReplicaState::Empty => Reason::Empty,
                 _ if matches!(kind, PeerRequestKind::Write | PeerRequestKind::Repair) => continue,
-                _ => Reason::Behind,
+                _ => Reason::Recovering,
             };
             let answer = one.ask(kind, &mutation);
             assert_eq!(answer, (refused(reason), Hold::Nothing), "{kind:?}");
@@ -426,7 +426,7 @@ fn replica_serves_only_its_slots_and_epoch() {
         assert_eq!(one.replica.promise_count(), 0);
     }
     let mut one = One::new();
-    one.replica_state = ReplicaState::Behind;
+    one.replica_state = ReplicaState::Recovering;
     assert_eq!(one.say(PeerRequestKind::Write, &mutation), WRITTEN, "it takes what is new");
     assert_eq!(one.say(PeerRequestKind::Repair, &put(b"b", 6)), WRITTEN);
 }
@@ -437,7 +437,7 @@ fn replica_rejects_keys_it_does_not_own() {
     let epoch = one.view.epoch();
     let is_foreign = |it: &Vec<u8>| !one.view.is_mine(Slot::of(it).first());
     let key = (0..1_000).map(|it| format!("k{it}").into_bytes()).find(is_foreign).unwrap();
-    for replica_state in [ReplicaState::Serving, ReplicaState::Behind] {
+    for replica_state in [ReplicaState::Serving, ReplicaState::Recovering] {
         one.replica_state = replica_state;
         let refused = ReplyKind::Refused { epoch, reason: Reason::NotMine };
         assert_eq!(

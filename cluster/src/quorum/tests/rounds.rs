@@ -9,15 +9,15 @@ use crate::wire::message::{PeerRequestKind, ReplyKind};
 
 /// Starts two appends that share a round. The first has the earlier deadline.
 fn two_in_a_round(script: &mut Script) -> (OpId, OpId) {
-    let before = script.begin(b"k", Level::Linearizable, Work::Read);
+    let before = script.begin(b"k", Level::Linearizable, OperationKind::Read);
     // The replicas disagree on the first read, so it starts a round and the two appends queue
     // behind it.
     script.reply(1, script::found(), None);
     script.reply(2, script::found(), Some(&record(b"k", b"x", 5)));
     assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
-    let early = script.begin(b"k", Level::Linearizable, Work::Change);
+    let early = script.begin(b"k", Level::Linearizable, OperationKind::Change);
     script.run_for(CONFIG.request_timeout / 2);
-    let late = script.begin(b"k", Level::Linearizable, Work::Change);
+    let late = script.begin(b"k", Level::Linearizable, OperationKind::Change);
     script.reply(1, promised(), Some(&record(b"k", b"x", 5)));
     script.reply(2, promised(), Some(&record(b"k", b"x", 5)));
     script.reply(1, ReplyKind::Accepted, None);
@@ -105,14 +105,15 @@ fn agree(script: &mut Script) {
 #[test]
 fn results_of_one_round_have_rising_versions() {
     let mut script = Script::new(3);
-    let between = script.begin(b"k", Level::Linearizable, Work::Read);
-    let [before, first] = [(); 2].map(|()| script.begin(b"k", Level::Linearizable, Work::Change));
+    let between = script.begin(b"k", Level::Linearizable, OperationKind::Read);
+    let [before, first] =
+        [(); 2].map(|()| script.begin(b"k", Level::Linearizable, OperationKind::Change));
     // The replicas disagree on the read, so it joins the operations queued for the next round.
     script.asked.swap(0, 1);
     script.reply(1, script::found(), None);
     script.reply(2, script::found(), Some(&record(b"k", b"x", 5)));
     script.asked.swap(0, 1);
-    let second = script.begin(b"k", Level::Linearizable, Work::Change);
+    let second = script.begin(b"k", Level::Linearizable, OperationKind::Change);
     agree(&mut script);
     agree(&mut script);
     let written = |op| match script.ends[&op] {

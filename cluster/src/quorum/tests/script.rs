@@ -20,7 +20,7 @@ use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKin
 const LETTERS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 /// Maximum number of timeouts handled in one call.
-const TURNS_MAX: usize = 10_000;
+const TICKS_MAX: usize = 10_000;
 
 pub(super) struct Script {
     pub(super) coordinator: Coordinator,
@@ -115,7 +115,7 @@ impl Script {
         self.drain();
     }
 
-    pub(super) fn begin(&mut self, key: &[u8], level: Level, work: Work) -> OpId {
+    pub(super) fn begin(&mut self, key: &[u8], level: Level, work: OperationKind) -> OpId {
         let now = self.now();
         let op = self.coordinator.begin(now, ClientId(0), Slot::of(key).first(), key, level, work);
         let letter = LETTERS[self.letters.len() % LETTERS.len()];
@@ -218,10 +218,10 @@ impl Script {
     /// Runs timers until the coordinator sends a request of this kind.
     pub(super) fn run_until_asked(&mut self, kind: PeerRequestKind) {
         let before = self.asked.len();
-        let mut turns = 0;
+        let mut ticks = 0;
         while !self.asked[before..].iter().any(|(_, ask, _)| ask.kind == kind) {
-            turns += 1;
-            assert!(turns < TURNS_MAX, "it is asked at some time");
+            ticks += 1;
+            assert!(ticks < TICKS_MAX, "it is asked at some time");
             let at = self.coordinator.poll_timeout().expect("an operation is in flight");
             self.now = self.now.max(at);
             let now = self.now();
@@ -232,10 +232,10 @@ impl Script {
 
     pub(super) fn run_for(&mut self, time: std::time::Duration) {
         let until = self.now + time;
-        let mut turns = 0;
+        let mut ticks = 0;
         while let Some(at) = self.coordinator.poll_timeout().filter(|at| *at <= until) {
-            turns += 1;
-            assert!(turns < TURNS_MAX, "what is due is done");
+            ticks += 1;
+            assert!(ticks < TICKS_MAX, "what is due is done");
             self.now = self.now.max(at);
             let now = self.now();
             self.coordinator.handle_timeout(now);

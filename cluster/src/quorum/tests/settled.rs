@@ -12,7 +12,7 @@ use crate::wire::message::{PeerRequestKind, Reason, ReplyKind};
 const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
 
 fn write(script: &mut Script, value: &[u8]) -> OpId {
-    script.begin(b"k", Level::Quorum, Work::Write(Draft::new(b"k", Some(value), None)))
+    script.begin(b"k", Level::Quorum, OperationKind::Write(Draft::new(b"k", Some(value), None)))
 }
 
 fn lag(script: &Script) -> Option<u64> {
@@ -112,7 +112,7 @@ fn unconfirmed_write_counts_as_missed() {
 fn unconfirmed_round_result_counts_as_missed() {
     for is_confirmed in [false, true] {
         let mut script = Script::new(3);
-        let op = script.begin(b"k", Level::Linearizable, Work::Change);
+        let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
         script.reply(1, promised(), None);
         script.reply(2, promised(), None);
         assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
@@ -132,7 +132,7 @@ fn unconfirmed_round_result_counts_as_missed() {
 #[test]
 fn late_stale_answer_triggers_read_repair() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Quorum, Work::Read);
+    let op = script.begin(b"k", Level::Quorum, OperationKind::Read);
     let request = script.last().1.request;
     let (new, old) = (record(b"k", b"new", 9), record(b"k", b"old", 5));
     script.reply(1, found(), Some(&new));
@@ -148,7 +148,7 @@ fn late_stale_answer_triggers_read_repair() {
 #[test]
 fn late_newer_reply_repairs_other_replicas() {
     let mut script = Script::new(3);
-    script.begin(b"k", Level::Quorum, Work::Read);
+    script.begin(b"k", Level::Quorum, OperationKind::Read);
     let request = script.last().1.request;
     let old = record(b"k", b"old", 5);
     script.reply(1, found(), Some(&old));
@@ -171,10 +171,10 @@ fn in_flight_operations_are_bounded_in_bytes() {
     // Records in replies also count.
     script.run_for(CONFIG.request_timeout);
     assert_eq!(script.coordinator.op_bytes(), 0);
-    let read = script.begin(b"k", Level::All, Work::Read);
+    let read = script.begin(b"k", Level::All, OperationKind::Read);
     let large = vec![7; CONFIG.op_bytes_max];
     script.reply(1, found(), Some(&record(b"k", &large, 5)));
-    let other = script.begin(b"other", Level::One, Work::Read);
+    let other = script.begin(b"other", Level::One, OperationKind::Read);
     assert_eq!(script.ends.get(&other), Some(&refused));
     script.run_for(CONFIG.request_timeout);
     assert!(script.ends.contains_key(&read));
@@ -185,7 +185,7 @@ fn in_flight_operations_are_bounded_in_bytes() {
 
 /// Runs a read that two matching replies decide. Returns its request ID.
 fn decided_read(script: &mut Script, key: &[u8], value: &[u8]) -> u64 {
-    let op = script.begin(key, Level::Quorum, Work::Read);
+    let op = script.begin(key, Level::Quorum, OperationKind::Read);
     let (request, new) = (script.last().1.request, record(key, value, 9));
     script.answer(1, request, found(), Some(&new));
     script.answer(2, request, found(), Some(&new));
@@ -231,7 +231,7 @@ fn read_repair_lasts_until_the_deadline() {
     let late = decided_read(&mut script, b"k", b"new");
     script.run_for(CONFIG.request_timeout / 2);
     // This read sets a timer, so that the coordinator learns the time.
-    script.begin(b"k", Level::Quorum, Work::Read);
+    script.begin(b"k", Level::Quorum, OperationKind::Read);
     script.run_for(CONFIG.request_timeout / 4);
     let now = script.now();
     script.coordinator.handle_timeout(now);
@@ -247,7 +247,7 @@ fn read_at_one_repairs_each_late_replica() {
     view.serves = false;
     let now = script.now();
     script.coordinator.on_view(now, view);
-    let op = script.begin(b"k", Level::One, Work::Read);
+    let op = script.begin(b"k", Level::One, OperationKind::Read);
     assert_eq!(script.last().0.len(), 3, "others are asked");
     let request = script.last().1.request;
     script.answer(2, request, found(), Some(&record(b"k", b"new", 9)));
@@ -262,7 +262,7 @@ fn read_at_one_repairs_each_late_replica() {
 #[test]
 fn empty_read_is_not_retained() {
     let mut script = Script::new(3);
-    let op = script.begin(b"k", Level::Quorum, Work::Read);
+    let op = script.begin(b"k", Level::Quorum, OperationKind::Read);
     let request = script.last().1.request;
     script.reply(1, found(), None);
     script.reply(2, found(), None);

@@ -125,8 +125,8 @@ fn highest_run_is_refuted_by_incarnation() {
         let mut swim = alone(Config::lan());
         let made_up = Member { run, ..member(1, State::Dead, 3) };
         let bytes = packet(member(2, State::Alive, 0), Body::Gossip, &[made_up]);
-        let told = sent(&datagram(&mut swim, Instant::ZERO, &bytes));
-        let me = told.first().expect("others can read it").1.header.sender;
+        let emitted = sent(&datagram(&mut swim, Instant::ZERO, &bytes));
+        let me = emitted.first().expect("others can read it").1.header.sender;
         assert_eq!((me.incarnation, me.run), (expected.0, run + expected.1));
         assert!(me.rank() > made_up.rank());
     }
@@ -244,9 +244,9 @@ fn death_in_an_exchange_becomes_a_suspicion() {
     let outputs = outputs(&mut swim);
     let suspect = Member { state: State::Suspect, ..three };
     assert_eq!(changes(&outputs), [suspect]);
-    let told = sent(&outputs);
-    assert_eq!((told.len(), told[0].0), (1, address(3)));
-    assert_eq!(told[0].1.claims[0].member, suspect);
+    let emitted = sent(&outputs);
+    assert_eq!((emitted.len(), emitted[0].0), (1, address(3)));
+    assert_eq!(emitted[0].1.claims[0].member, suspect);
 }
 
 /// A new run supersedes all claims about the old one, at any address.
@@ -269,7 +269,7 @@ fn newer_epoch_is_reported_once() {
     let mut swim = alone(Config::lan());
     swim.handle(AT, Input::Topology { epoch: 5, member_count: 1 });
     let sender = member(2, State::Alive, 0);
-    let mut told = Vec::new();
+    let mut emitted = Vec::new();
     for epoch in [4, 5, 6, 6, 5, 9] {
         let header = Header {
             cluster: CLUSTER,
@@ -279,12 +279,12 @@ fn newer_epoch_is_reported_once() {
             live_digest: LiveDigest::default(),
         };
         let bytes = Writer::new(&header, Body::Gossip, 1_000).finish();
-        told.extend(datagram(&mut swim, AT, &bytes).into_iter().filter_map(|it| match it {
+        emitted.extend(datagram(&mut swim, AT, &bytes).into_iter().filter_map(|it| match it {
             SwimOutput::Epoch { from, epoch } => Some((from, epoch)),
             _ => None,
         }));
     }
-    assert_eq!(told, [(address(2), 6), (address(2), 9)]);
+    assert_eq!(emitted, [(address(2), 6), (address(2), 9)]);
     let ping = Body::Ping { target: MemberId(1), nonce: 5 };
     let answers = sent(&datagram(&mut swim, AT, &packet(sender, ping, &[])));
     assert_eq!(answers[0].1.header.epoch, 5);

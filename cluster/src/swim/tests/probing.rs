@@ -55,9 +55,9 @@ fn unresponsive_member_is_probed_indirectly_then_suspected() {
         assert_ne!(to, target);
         assert!(matches!(body, Body::PingReq { target, .. } if target == id));
     }
-    let told = next(&mut swim, &mut now, |it| *it == Body::Correction);
-    assert_eq!((told[0].0, told[0].1.claims[0].member.state), (target, State::Suspect));
-    assert_eq!(told[0].1.claims[0].by, MemberId(1));
+    let emitted = next(&mut swim, &mut now, |it| *it == Body::Correction);
+    assert_eq!((emitted[0].0, emitted[0].1.claims[0].member.state), (target, State::Suspect));
+    assert_eq!(emitted[0].1.claims[0].by, MemberId(1));
     let again = next(&mut swim, &mut now, |it| *it == Body::Correction);
     assert!(again.iter().any(|(to, _)| *to == target), "it may have been lost");
     assert_eq!(swim.member(id).unwrap().state, State::Suspect);
@@ -139,9 +139,9 @@ fn stale_member_receives_correction() {
     let (mut swim, now) = acquainted(3);
     let newer = Member { run: 2_000, ..member(2, State::Alive, 0) };
     datagram(&mut swim, now, &packet(member(3, State::Alive, 0), Body::Gossip, &[newer]));
-    let behind = packet(member(2, State::Alive, 7), Body::Gossip, &[]);
-    let told = sent(&datagram(&mut swim, now, &behind));
-    assert_eq!((told.len(), told[0].1.claims[0].member), (1, newer));
+    let outdated = packet(member(2, State::Alive, 7), Body::Gossip, &[]);
+    let emitted = sent(&datagram(&mut swim, now, &outdated));
+    assert_eq!((emitted.len(), emitted[0].1.claims[0].member), (1, newer));
 }
 
 #[test]

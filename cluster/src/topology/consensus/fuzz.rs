@@ -330,7 +330,7 @@ impl Rig {
     }
 }
 
-fn whatever_comes(source: &mut Source<'_>) {
+fn run_arbitrary_inputs(source: &mut Source<'_>) {
     let mut rig = Rig::new(source);
     while !source.is_empty() {
         rig.step(source);
@@ -338,12 +338,12 @@ fn whatever_comes(source: &mut Source<'_>) {
 }
 
 #[test]
-fn fuzz_whatever_comes_the_agreement_goes_on() {
-    fuzz::run!(2_000, 1_500, whatever_comes);
+fn fuzz_consensus_survives_arbitrary_input() {
+    fuzz::run!(2_000, 1_500, run_arbitrary_inputs);
 }
 
 #[test]
-fn fuzz_agreement_decoders_reject_arbitrary_bytes() {
+fn fuzz_consensus_decoders_reject_arbitrary_bytes() {
     fuzz::run!(4_000, 600, |source| {
         let bytes = source.bytes(600);
         let read = [

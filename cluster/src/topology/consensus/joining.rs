@@ -226,10 +226,11 @@ impl Consensus {
         };
         let would_lose = current.lost_by(&change) > 0;
         // Older nodes cannot decode this refusal.
-        let is_told = version >= VERSION_LOSS;
+        let knows_would_lose = version >= VERSION_LOSS;
         match current.after(&change) {
             Ok(Some(_)) if would_lose => {
-                let refusal = if is_told { Refusal::WouldLose } else { Refusal::TooFewLeft };
+                let refusal =
+                    if knows_would_lose { Refusal::WouldLose } else { Refusal::TooFewLeft };
                 self.respond(reply_to, Response::Rejected(refusal));
             }
             Ok(None) => {

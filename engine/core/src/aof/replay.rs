@@ -223,7 +223,7 @@ impl Replay {
                 keys.iter().for_each(|at| self.skip_inexact(&words[*at], &reason));
                 *self.opaque_commands.entry(name).or_default() += 1;
             }
-            Operation::Function => self.follow_libraries(&words[1..]),
+            Operation::Function => self.track_libraries(&words[1..]),
         }
         Ok(())
     }
@@ -281,7 +281,7 @@ impl Replay {
 
     /// Returns the type, value and expiry in milliseconds stored under `id`.
     fn record(&mut self, id: &ValueId) -> Option<(ValueType, &[u8], Option<u64>)> {
-        let record = self.shard.look(self.shard.key(id)).expect("the store is in memory")?;
+        let record = self.shard.inspect(self.shard.key(id)).expect("the store is in memory")?;
         Some((record.value_type, record.value, record.expires_at.map(WallTime::as_millis)))
     }
 
@@ -428,7 +428,7 @@ impl Replay {
         }
     }
 
-    fn follow_libraries(&mut self, arguments: &[Vec<u8>]) {
+    fn track_libraries(&mut self, arguments: &[Vec<u8>]) {
         match arguments {
             [action, .., source] if is_word(action, "LOAD") => {
                 self.libraries.insert(library_name(source));

@@ -95,7 +95,7 @@ mod tests {
         assert_eq!((family_of("lpush"), family_of("XINFO")), (Some("lists"), Some("streams")));
         assert_eq!(family_of("FOO"), None);
         let present = all().iter().map(|command| command.name);
-        let told: Vec<&str> = present.filter(|name| is_foreign(name)).collect();
-        assert_eq!(told, [""; 0]);
+        let foreign: Vec<&str> = present.filter(|name| is_foreign(name)).collect();
+        assert_eq!(foreign, [""; 0]);
     }
 }

@@ -379,9 +379,10 @@ impl Field {
         let (first, last) = (byte_of(self.offset), self.value_bytes());
         let byte = |at: usize| u128::from(value.get(at).copied().unwrap_or(0));
         let bytes = (first..last).fold(0_u128, |all, at| all << 8 | byte(at));
-        let behind = (8 - (self.offset + u64::from(self.bits)) % 8) % 8;
+        let trailing_bits = (8 - (self.offset + u64::from(self.bits)) % 8) % 8;
         let mask = u128::MAX >> (u128::BITS - self.bits);
-        let raw = u64::try_from(bytes >> behind & mask).expect("a field has at most 64 bits");
+        let raw =
+            u64::try_from(bytes >> trailing_bits & mask).expect("a field has at most 64 bits");
         // Extends the sign.
         let shift = 64 - self.bits;
         if self.is_signed { (raw << shift).cast_signed() >> shift } else { raw.cast_signed() }

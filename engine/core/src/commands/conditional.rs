@@ -288,7 +288,7 @@ pub(super) fn set_all(
             return Ok(may);
         }
         let before =
-            if keeps { shard.look(key)?.and_then(|record| record.expires_at) } else { None };
+            if keeps { shard.inspect(key)?.and_then(|record| record.expires_at) } else { None };
         shard.write_or_remove(key, pair[1], expires_at.or(before))?;
         Ok(true)
     })?;

@@ -24,7 +24,7 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 const TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Precedes the user whose permissions apply to the transaction's scripts.
-const RIGHTS: &[u8] = b"rights";
+const PERMISSIONS: &[u8] = b"rights";
 
 /// Precedes the ID and sequence number of an exactly-once transaction.
 const ONCE: &[u8] = b"once";
@@ -56,7 +56,7 @@ pub fn words_of(
     }
     if block.has_scripts() && !user.has_all_permissions() {
         // A node that does not support this keyword rejects the transaction.
-        words.extend([RIGHTS.to_vec(), user.name.clone().into(), user.permissions().into()]);
+        words.extend([PERMISSIONS.to_vec(), user.name.clone().into(), user.permissions().into()]);
     }
     for index in 0..block.request_count() {
         if let Some(reply) = block.reply(index) {
@@ -97,7 +97,7 @@ fn parse_watch(key: &[u8], word: &[u8]) -> Result<Option<Watch>> {
 
 /// Parses and removes the optional user that precedes the requests of a transaction.
 fn take_user(words: &mut &[&[u8]]) -> Result<Option<User>> {
-    let [RIGHTS, name, rules, rest @ ..] = *words else { return Ok(None) };
+    let [PERMISSIONS, name, rules, rest @ ..] = *words else { return Ok(None) };
     let rules = std::str::from_utf8(rules).map_err(|_| Failure::Syntax)?;
     let user = User::with_permissions(&text(name), rules);
     *words = rest;

@@ -22,7 +22,7 @@ impl KeyUse {
 }
 
 /// Checks the existence or metadata of a key. Any permission on the key is sufficient.
-const ASK: KeyUse = KeyUse::new(&["RO"], false, false);
+const METADATA: KeyUse = KeyUse::new(&["RO"], false, false);
 const READ: KeyUse = KeyUse::new(&["RO", "access"], true, false);
 /// Replaces the value.
 const SET: KeyUse = KeyUse::new(&["OW", "update"], false, true);
@@ -43,7 +43,7 @@ const TAKE: KeyUse = KeyUse::new(&["RW", "access", "delete"], true, true);
 /// keys.
 pub(crate) type InOrder = &'static [KeyUse];
 
-pub(crate) const ASKS: InOrder = &[ASK];
+pub(crate) const READS_METADATA: InOrder = &[METADATA];
 pub(crate) const READS: InOrder = &[READ];
 pub(crate) const SETS: InOrder = &[SET];
 pub(crate) const ADDS: InOrder = &[ADD];

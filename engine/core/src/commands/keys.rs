@@ -12,7 +12,8 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// `TYPE key`
 pub(super) fn kind(call: &mut KeyCall<'_, '_>) -> Result {
-    call.reply.simple(call.shard.look(call.key)?.map_or("none", |record| record.value_type.name()));
+    call.reply
+        .simple(call.shard.inspect(call.key)?.map_or("none", |record| record.value_type.name()));
     Ok(())
 }
 
@@ -86,7 +87,7 @@ fn set_expiry(call: &mut KeyCall<'_, '_>, unit: Unit, name: &str) -> Result {
     let Some(instant) = unit.instant(amount, call.shard.now()) else {
         return Err(Failure::InvalidExpire(name.to_owned()));
     };
-    let Some(record) = call.shard.look(call.key)? else {
+    let Some(record) = call.shard.inspect(call.key)? else {
         if instant <= call.shard.now() && call.arguments.len() == 3 {
             call.shard.note_nothing_deleted();
         }
@@ -103,7 +104,7 @@ fn set_expiry(call: &mut KeyCall<'_, '_>, unit: Unit, name: &str) -> Result {
 
 /// `PERSIST key`
 pub(super) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
-    let expires = call.shard.look(call.key)?.is_some_and(|record| record.expires_at.is_some());
+    let expires = call.shard.inspect(call.key)?.is_some_and(|record| record.expires_at.is_some());
     if expires {
         call.shard.set_expiry(call.key, None)?;
     }
@@ -114,7 +115,7 @@ pub(super) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
 /// Replies with `of(expiry, now)`, with -2 if the key is absent, or with -1 if it has no expiry.
 fn reply_expiry(call: &mut KeyCall<'_, '_>, of: impl FnOnce(i64, i64) -> i64) -> Result {
     let now = i64::try_from(call.shard.now().as_millis()).unwrap_or(i64::MAX);
-    let reply = match call.shard.look(call.key)? {
+    let reply = match call.shard.inspect(call.key)? {
         None => -2,
         Some(record) => match record.expires_at {
             None => -1,
@@ -148,7 +149,7 @@ pub(super) fn expire_time_millis(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `OBJECT ENCODING key`: the encoding that Redis would use for this value.
 pub(super) fn object_encoding(call: &mut KeyCall<'_, '_>) -> Result {
-    match call.shard.look(call.key)? {
+    match call.shard.inspect(call.key)? {
         None => call.reply.null(),
         Some(record) if record.value_type == ValueType::Hash => {
             let fields = Fields::of(record.value);

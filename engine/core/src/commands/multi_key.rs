@@ -132,7 +132,7 @@ pub(super) fn set_all_if_absent(
     if words.len().is_multiple_of(2) {
         return Err(Failure::Arity("msetnx".to_owned()));
     }
-    let (pair_count, mut are_free) = (words.len() / 2, true);
+    let (pair_count, mut are_absent) = (words.len() / 2, true);
     let mut memo = scope.take_memo();
     // The first pass checks all keys, and the second writes them.
     scope.do_parts(&mut memo, 2 * pair_count, |scope, _, at| {
@@ -141,12 +141,12 @@ pub(super) fn set_all_if_absent(
         let shard = scope.of(key.token);
         if at < pair_count {
             shard.check_sizes(key, pair[1])?;
-            are_free = !shard.has(key)?;
+            are_absent = !shard.has(key)?;
         } else {
             shard.write(key, pair[1], None)?;
         }
-        Ok(are_free)
+        Ok(are_absent)
     })?;
-    reply.integer(i64::from(are_free));
+    reply.integer(i64::from(are_absent));
     Ok(())
 }

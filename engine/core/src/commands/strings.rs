@@ -236,7 +236,8 @@ pub(super) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let Some(expires_at) = expires_at else { return Ok(()) };
     // PERSIST on a key without an expiry must not write, which would abort transactions that watch
     // the key.
-    if expires_at.is_some() || call.shard.look(call.key)?.is_some_and(|it| it.expires_at.is_some())
+    if expires_at.is_some()
+        || call.shard.inspect(call.key)?.is_some_and(|it| it.expires_at.is_some())
     {
         call.shard.set_expiry(call.key, expires_at)?;
     }

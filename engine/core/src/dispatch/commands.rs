@@ -19,7 +19,9 @@
 
 use std::collections::VecDeque;
 
-use gridkv_cluster::quorum::{Archive, ClientId, Computed, Level, OpId, Outcome, Why, Work};
+use gridkv_cluster::quorum::{
+    Archive, ClientId, Computed, Level, OpId, OperationKind, Outcome, Why,
+};
 use gridkv_cluster::wire::command::{CommandReply, End};
 use gridkv_cluster::wire::message::Reason;
 use gridkv_cluster::{Now, Token, Version, mutation};
@@ -297,15 +299,21 @@ impl Replication {
             return self.forward_request(now, to, route, request, entry);
         }
         let work = match effect {
-            Effect::Wrote(draft) => Work::Write(draft),
-            _ if step == Step::Change => Work::Change,
-            _ => Work::Read,
+            Effect::Wrote(draft) => OperationKind::Write(draft),
+            _ if step == Step::Change => OperationKind::Change,
+            _ => OperationKind::Read,
         };
         let level = if step == Step::Change { Level::Linearizable } else { level };
         self.begin_op(now, shards, PendingRequest { request, step, level }, work);
     }
 
-    fn begin_op(&mut self, now: Now, shards: &Shards, pending: PendingRequest, work: Work) {
+    fn begin_op(
+        &mut self,
+        now: Now,
+        shards: &Shards,
+        pending: PendingRequest,
+        work: OperationKind,
+    ) {
         let (key, token) = (pending.request.key(), pending.request.token());
         self.forwarder.begin_local(token, pending.local());
         if let Some(sequence) = pending.read_sequence() {

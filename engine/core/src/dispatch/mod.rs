@@ -308,7 +308,7 @@ impl Replication {
             state.replica_state = ReplicaState::Frozen;
         }
         // A recovering node does not know which records it held.
-        let is_empty = !self.is_behind() && shards.iter().all(|shard| shard.is_empty());
+        let is_empty = !self.is_recovering() && shards.iter().all(|shard| shard.is_empty());
         Survey { is_empty, latest: self.coordinator.clock_mut().latest().0 }
     }
 
@@ -475,7 +475,14 @@ impl Replication {
                             continue;
                         }
                         self.traces.serve(now.at, link, ask, mutation.key);
-                        self.ask_replica(now, shards, Source::Link(link), ask, token, &mutation);
+                        self.submit_to_replica(
+                            now,
+                            shards,
+                            Source::Link(link),
+                            ask,
+                            token,
+                            &mutation,
+                        );
                     }
                     Message::Reply(
                         Reply { request, kind: ReplyKind::StoredWatermark { mark }, .. },
@@ -547,8 +554,8 @@ impl Replication {
 
     /// Returns true if the local replicas are recovering and may be missing writes that they
     /// acknowledged.
-    pub fn is_behind(&self) -> bool {
-        self.state.as_ref().is_some_and(|state| state.replica_state == ReplicaState::Behind)
+    pub fn is_recovering(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| state.replica_state == ReplicaState::Recovering)
     }
 
     /// Returns the state that determines whether this core's replicas accept writes and count for
@@ -576,7 +583,8 @@ impl Replication {
         view.suspected.extend(self.forwarder.avoided());
         // The frozen and doubtful states do not count here. They are brief, and requests wait them
         // out.
-        view.serves = !matches!(self.replica_state(), ReplicaState::Empty | ReplicaState::Behind);
+        view.serves =
+            !matches!(self.replica_state(), ReplicaState::Empty | ReplicaState::Recovering);
         // Nodes that are stopping still reply to earlier requests.
         let mut answering = view.reachable.clone();
         answering.extend(state.stopping.difference(&self.failing));
@@ -598,7 +606,7 @@ impl Replication {
             } else if let Some((ask, archive)) = self.local.pop_front() {
                 let mutation = mutation::access(&archive).expect("a local archive is valid");
                 let token = replica_repair::token_of(shards.token_key(), &ask, &mutation);
-                self.ask_replica(now, shards, Source::Own, ask, token, &mutation);
+                self.submit_to_replica(now, shards, Source::Own, ask, token, &mutation);
             } else if let Some(queued) = self.queued.pop_front() {
                 self.begin(now, shards, queued);
             } else if !self.advance_anti_entropy(now, shards) {

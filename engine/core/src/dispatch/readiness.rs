@@ -38,12 +38,12 @@ impl Replication {
             return vec![Unready::NoMember];
         };
         let mut reasons = Vec::new();
-        if self.is_behind() {
+        if self.is_recovering() {
             let (whole_count, count) = self.whole_count();
             reasons.push(Unready::Recovering(count - whole_count, count));
         }
         match self.watermarks.effective_state(state.replica_state) {
-            ReplicaState::Serving | ReplicaState::Behind => {}
+            ReplicaState::Serving | ReplicaState::Recovering => {}
             ReplicaState::Frozen => reasons.push(Unready::Frozen),
             ReplicaState::Verifying => reasons.push(Unready::Verifying),
             ReplicaState::Empty => reasons.push(Unready::Empty),

@@ -49,7 +49,7 @@ impl Replication {
     }
 
     /// Passes a message to one of this core's replicas.
-    pub(super) fn ask_replica(
+    pub(super) fn submit_to_replica(
         &mut self,
         now: Now,
         shards: &mut Shards,

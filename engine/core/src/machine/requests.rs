@@ -140,11 +140,11 @@ impl Core {
     pub fn serve(&mut self, batch: &mut RequestBatch) {
         let prefetch = |core: &mut Self, tokens: &[Token]| core.shards.prefetch(tokens);
         batch.for_each(self, prefetch, |core, reply_to, header, arguments| {
-            let begun_at =
+            let started_at =
                 (!header.command.has(Flag::Fast)).then(|| core.effort().clock().monotonic());
             core.serve_one(reply_to, header, arguments);
             core.effort().add(WorkBudget::REQUEST);
-            begun_at.inspect(|begun_at| core.effort().add_since(*begun_at));
+            started_at.inspect(|started_at| core.effort().add_since(*started_at));
             !core.effort().is_spent()
         });
     }

@@ -108,7 +108,9 @@ fn interests_arrive_despite_losses_and_restarts() {
 fn subscription_waits_only_for_reachable_peers() {
     let (mut node, alive) = (Node::new(1), BTreeSet::from([NodeId(2)]));
     node.toggle(0);
-    assert!(!node.announcer.run_iteration(Instant::ZERO, &node.directory, Some(&alive), |_, _| true));
+    assert!(
+        !node.announcer.run_iteration(Instant::ZERO, &node.directory, Some(&alive), |_, _| true)
+    );
     let later = Instant::ZERO + Duration::from_secs(1);
     assert!(node.announcer.run_iteration(later, &node.directory, Some(&alive), |_, _| false));
 }

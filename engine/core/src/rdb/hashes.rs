@@ -76,7 +76,7 @@ impl<R: BufRead> Counting<R> {
             } else {
                 self.skip_strings(2).map(|()| Default::default())?
             };
-            let behind = if kind != 4 && self.dialect == Dialect::Valkey {
+            let trailing_expiry = if kind != 4 && self.dialect == Dialect::Valkey {
                 known(self.array()?)
             } else {
                 None
@@ -85,7 +85,7 @@ impl<R: BufRead> Counting<R> {
             bytes += (name.len() + value.len() + 3) as u64;
             fields.take_if(|_| bytes > self.string_bytes_max);
             if let Some(fields) = &mut fields {
-                fields.push((name, value, before.or(behind)));
+                fields.push((name, value, before.or(trailing_expiry)));
             }
         }
         Ok(fields)

@@ -305,9 +305,10 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     /// is empty.
     fn flush(&mut self) {
         loop {
-            let (len, room) = (self.output.len(), self.output.capacity() - self.output.len());
+            let (len, spare_bytes) =
+                (self.output.len(), self.output.capacity() - self.output.len());
             let is_left = |bytes: &Vec<u8>| {
-                let would_move = len >= OUTPUT_BYTES_MOVED_MAX && bytes.len() > room;
+                let would_move = len >= OUTPUT_BYTES_MOVED_MAX && bytes.len() > spare_bytes;
                 len > 0 && (bytes.len() > COPIED_BYTES_MAX || would_move)
             };
             let is_last = self.slots.len() == 1;

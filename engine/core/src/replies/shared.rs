@@ -157,11 +157,11 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
 
     fn copy_shared(&mut self, bytes_max: usize) {
         while self.output.len() < bytes_max {
-            let (is_last, room) = (self.slots.len() == 1, bytes_max - self.output.len());
-            let wanted = room.min(self.len() - self.output.len());
+            let (is_last, spare_bytes) = (self.slots.len() == 1, bytes_max - self.output.len());
+            let wanted = spare_bytes.min(self.len() - self.output.len());
             let Some(QueuedReply::Shared(frame, offset)) = self.slots.front_mut() else { return };
             let rest = &frame.bytes()[*offset..];
-            let len = rest.len().min(room);
+            let len = rest.len().min(spare_bytes);
             self.output.reserve_exact(wanted);
             self.output.extend_from_slice(&rest[..len]);
             *offset += len;

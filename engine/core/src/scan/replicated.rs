@@ -65,7 +65,7 @@ impl ReplicatedStep {
         is_wanted: impl Fn(Token) -> bool,
     ) -> Self {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
-        let call = |to: Token| Call::Walk { from: from.0, to: to.0, budget };
+        let call = |to: Token| Call::Scan { from: from.0, to: to.0, budget };
         if state.topology.members.len() <= QUERY_ALL_MEMBERS_MAX
             || state.topology.moving_count() > 0
         {
@@ -125,7 +125,7 @@ impl ReplicatedStep {
             other => return self.is_unordered |= other == CallReply::Unordered,
         };
         self.responders.push(node);
-        let is_by_token = matches!(self.call, Call::Walk { .. });
+        let is_by_token = matches!(self.call, Call::Scan { .. });
         for key in keys {
             let token = if is_by_token { self.state.placement.token(&key) } else { Token::MIN };
             self.holders.entry((token, key)).or_default().push(node);
@@ -144,7 +144,7 @@ impl ReplicatedStep {
     pub fn is_outdated(&self, state: &ClusterState) -> bool {
         let (before, now) = (&self.state.placement, &state.placement);
         let (from, end) = match self.call {
-            Call::Walk { from, .. } => {
+            Call::Scan { from, .. } => {
                 (Token(from), self.stopped.as_ref().map(|(token, _)| *token))
             }
             _ => (Token::MIN, None),
@@ -168,7 +168,7 @@ impl ReplicatedStep {
     ) -> Result<(Vec<Candidate>, Option<Position>), Error> {
         let placement = &self.state.placement;
         match self.call {
-            Call::Walk { from, .. } => {
+            Call::Scan { from, .. } => {
                 self.check_quorum(Token(from), self.stopped.as_ref().map(|(token, _)| *token))?;
             }
             _ if self.responders.len() == self.state.topology.members.len() => {}

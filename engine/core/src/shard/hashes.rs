@@ -112,7 +112,7 @@ impl Shard {
             && self.overlay.is_none()
             && !self.has_log
             && let now = self.now
-            && let Some(splice) = fields_of(self.look(key)?)?.splice(edit, now)
+            && let Some(splice) = fields_of(self.inspect(key)?)?.splice(edit, now)
         {
             let is_set = matches!(edit, Edit::Set(_));
             if !is_set && !splice.is_present() || self.splice(key, &splice) {
@@ -152,7 +152,7 @@ impl Shard {
         scratch: &mut Vec<u8>,
     ) -> Result<usize, Error> {
         let now = self.now;
-        let record = self.look(key)?;
+        let record = self.inspect(key)?;
         let (fields, expires_at) = (fields_of(record)?, record.and_then(|it| it.expires_at));
         Edit::normalize(edits);
         let deletes = edits.iter().any(|edit| matches!(edit, Edit::Remove(_)));

@@ -479,7 +479,7 @@ impl Shard {
             Condition::Absent => !self.has(key)?,
             Condition::Present if !keeps_expiry => self.has(key)?,
             condition => {
-                let current = self.look(key)?;
+                let current = self.inspect(key)?;
                 if keeps_expiry {
                     expires_at = current.and_then(|record| record.expires_at);
                 }
@@ -566,7 +566,7 @@ impl Shard {
     /// As [`Shard::get`].
     pub fn expires_at(&mut self, key: &[u8]) -> Result<Option<Option<WallTime>>, Error> {
         let key = self.own(key)?;
-        Ok(self.look(key)?.map(|record| record.expires_at))
+        Ok(self.inspect(key)?.map(|record| record.expires_at))
     }
 
     /// Sets or removes the expiry of `key`. Returns whether the key has a value.

@@ -63,7 +63,7 @@ impl Shard {
         work: impl FnOnce(&mut Self) -> Result<Vec<u8>, E>,
     ) -> Result<Vec<u8>, E> {
         self.check_protocol(VERSION_RECEIPTS)?;
-        self.look(key)?;
+        self.inspect(key)?;
         match receipts_of(self.kept(key)).find(|it| it.id == id.id) {
             Some(it) if it.sequence > id.sequence => return refuse(OnceRefusal::Superseded),
             Some(it) if it.sequence < id.sequence => {}

@@ -85,11 +85,11 @@ impl Shard {
 
     /// Returns the record of `key`, of any type. Does not count as an access.
     #[inline]
-    pub fn look(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+    pub fn inspect(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
         self.find::<false>(key)
     }
 
-    /// Returns true if [`Shard::look`] would have to wait for the disk.
+    /// Returns true if [`Shard::inspect`] would have to wait for the disk.
     pub fn is_on_disk(&self, key: Key<'_>) -> bool {
         let found = self.replicated.store().peek(key.token, key.bytes, self.now);
         matches!(found, Lookup::OnDisk | Lookup::Unknown)

@@ -34,7 +34,7 @@ impl Shard {
         }
         if self.has_log {
             self.hold_for(key);
-            self.ask_disk(key)?;
+            self.request_from_disk(key)?;
         }
         if self.changed.directory().is_tracked() {
             return self.uses_tracked(key);
@@ -56,7 +56,7 @@ impl Shard {
             Lookup::Unknown => None,
         };
         let Some(expires_at) = expiry else {
-            return self.look(key).map(|record| record.is_some());
+            return self.inspect(key).map(|record| record.is_some());
         };
         self.changed.on_kept(key.bytes, None, expires_at, self.now);
         Ok(true)
@@ -70,7 +70,7 @@ impl Shard {
         }
         if self.has_log {
             self.hold_for(key);
-            self.ask_disk(key)?;
+            self.request_from_disk(key)?;
         }
         let found = self.replicated.store().peek(key.token, key.bytes, self.now);
         is_there(found).map_err(|OnDisk| self.missing.record(key.token, key.bytes))
@@ -210,7 +210,7 @@ impl Shard {
         }
         let mut scratch = std::mem::take(&mut self.scratch);
         scratch.clear();
-        let found = self.look(key).map(|found| {
+        let found = self.inspect(key).map(|found| {
             let value = found.map(|record| record.value);
             scratch.extend_from_slice(value.unwrap_or_default());
             found.map(|record| record.value_type)
@@ -270,7 +270,7 @@ impl Shard {
         }
         let key = Key { bytes: mutation.key, token };
         if self.has_log {
-            self.ask_disk(key)?;
+            self.request_from_disk(key)?;
         }
         if let Some(index) = self.views().as_ref().and_then(|views| views.read_index.as_ref()) {
             index.prefetch(key.token);
@@ -367,7 +367,7 @@ impl Shard {
     ) -> Result<Option<Option<Vec<u8>>>, Error> {
         self.hold_for_all();
         match self.replicated.store_mut().walk_range(range, budget, self.now, visit) {
-            None => Ok(self.walk_view(range, budget, visit)),
+            None => Ok(self.scan_view(range, budget, visit)),
             Some(Step::Done(next)) => Ok(Some(next)),
             Some(Step::Loading(ticket)) => Err(self.missing.ticket(ticket)),
         }
@@ -443,7 +443,7 @@ impl Shard {
     }
 
     /// For a call that cannot be retried, loads the key synchronously if its existence is unknown.
-    fn ask_disk(&mut self, key: Key<'_>) -> Result<(), Error> {
+    fn request_from_disk(&mut self, key: Key<'_>) -> Result<(), Error> {
         if self.reads_now
             && self.replicated.store().peek(key.token, key.bytes, self.now) == Lookup::Unknown
         {
@@ -668,7 +668,7 @@ impl Shard {
     }
 
     /// Returns true if the event loop has work to do after a write.
-    pub fn needs_turns(&self) -> bool {
+    pub fn needs_ticks(&self) -> bool {
         self.has_log || self.is_followed
     }
 

@@ -56,7 +56,7 @@ impl Shard {
         let found = self.read(key)?.map(|it| std::ptr::eq(align(it.value, &mut buffer), it.value));
         self.aligned = buffer;
         match found {
-            Some(true) => Ok(self.look(key)?.map(|record| record.value)),
+            Some(true) => Ok(self.inspect(key)?.map(|record| record.value)),
             Some(false) => Ok(Some(&self.aligned)),
             None => Ok(None),
         }

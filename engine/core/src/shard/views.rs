@@ -110,7 +110,7 @@ impl Shard {
 
     /// Runs a step of [`Shard::walk_range`] on the ordered view. Returns `None` if there is no such
     /// view.
-    pub(super) fn walk_view(
+    pub(super) fn scan_view(
         &self,
         range: &KeyRange,
         budget: usize,

@@ -95,10 +95,10 @@ impl Watch {
     ///
     /// # Errors
     ///
-    /// As [`Shard::look`].
+    /// As [`Shard::inspect`].
     pub fn of(shard: &mut Shard, key: Key<'_>) -> Result<Self, Error> {
         let now = shard.now();
-        let record = shard.look(key)?;
+        let record = shard.inspect(key)?;
         let hash = record.filter(|record| record.value_type == ValueType::Hash);
         Ok(Self {
             key: key.bytes.to_vec(),
@@ -309,10 +309,10 @@ impl Transaction {
             return Ok(());
         }
         let command = self.command(index);
-        let begun_at = (!command.has(Flag::Fast)).then(|| scope.effort().clock().monotonic());
+        let started_at = (!command.has(Flag::Fast)).then(|| scope.effort().clock().monotonic());
         let result = run_request(command, &self.words(index), scope, self.protocol, out);
-        match begun_at {
-            Some(begun_at) => scope.effort().add_since(begun_at),
+        match started_at {
+            Some(started_at) => scope.effort().add_since(started_at),
             None => scope.effort().add_time(PART_TIME),
         }
         scope.check_writes().and(result)

@@ -102,11 +102,11 @@ impl HashHandle {
             fields.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
         let bytes = fields.iter().map(|(name, value)| name.len() + value.len()).sum();
         let words = || (!fields.is_empty()).then(|| equivalent::set_fields(&self.key, &fields));
-        let copies = self.handle.as_command(words, equivalent::length);
+        let hooks = self.handle.as_command(words, equivalent::length);
         let set = move |shard: &mut Shard, key: &[u8]| {
             shard.hash(key).set_all(fields.iter().map(|(name, value)| (&name[..], &value[..])))
         };
-        self.handle.with_owner(self.writing(bytes), set, copies).await
+        self.handle.with_owner(self.writing(bytes), set, hooks).await
     }
 
     /// Removes a field, and the key if it was the last one. Returns true if the field existed.
@@ -116,12 +116,12 @@ impl HashHandle {
     /// As [`HashHandle::set`].
     pub async fn delete(&self, field: impl AsRef<[u8]>) -> Result<bool, Error> {
         let field = field.as_ref().to_vec();
-        let copies = self
+        let hooks = self
             .handle
             .as_command(|| Some(equivalent::delete_field(&self.key, &field)), equivalent::flag);
         let work = self.writing(field.len());
         let delete = move |shard: &mut Shard, key: &[u8]| shard.hash(key).delete(&field);
-        self.handle.with_owner(work, delete, copies).await
+        self.handle.with_owner(work, delete, hooks).await
     }
 
     /// Adds `delta` to the decimal integer in a field and returns the new value. A missing field
@@ -133,10 +133,10 @@ impl HashHandle {
     pub async fn increment(&self, field: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         let field = field.as_ref().to_vec();
         let words = || Some(equivalent::increment_field(&self.key, &field, delta));
-        let (copies, work) =
+        let (hooks, work) =
             (self.handle.as_command(words, equivalent::integer), self.writing(field.len()));
         let add = move |shard: &mut Shard, key: &[u8]| shard.hash(key).increment(&field, delta);
-        self.handle.with_owner(work, add, copies).await
+        self.handle.with_owner(work, add, hooks).await
     }
 
     fn writing(&self, bytes: usize) -> KeyWork {

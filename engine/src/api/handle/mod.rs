@@ -120,12 +120,12 @@ impl Handle {
         let (key, value) = (key.as_ref().to_vec(), value.into());
         let bytes = value.len();
         let words = || equivalent::set(&key, &value, &options);
-        let copies = ReplicationHooks {
+        let hooks = ReplicationHooks {
             stamp: Some(SetOutcome::stamp),
             ..self.as_command(words, equivalent::outcome)
         };
         let set = move |shard: &mut Shard, key: &[u8]| shard.set_with(key, &value, &options);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes }, set, copies).await
+        self.with_owner(KeyWork { access: Access::Write, key, bytes }, set, hooks).await
     }
 
     /// Writes `value` only if the key's current version is `version`. Keeps the key's expiry.
@@ -156,8 +156,8 @@ impl Handle {
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
         let delete = |shard: &mut Shard, key: &[u8]| shard.delete(key);
         let key = key.as_ref().to_vec();
-        let copies = self.as_command(|| Some(equivalent::delete(&key)), equivalent::flag);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, delete, copies).await
+        let hooks = self.as_command(|| Some(equivalent::delete(&key)), equivalent::flag);
+        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, delete, hooks).await
     }
 
     /// Atomically returns the value of `key` and sets its expiry, for example to implement sliding
@@ -180,8 +180,8 @@ impl Handle {
         };
         let key = key.as_ref().to_vec();
         let words = || equivalent::get_and_expire(&key, expiry);
-        let copies = self.as_command(words, equivalent::value);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, touch, copies).await
+        let hooks = self.as_command(words, equivalent::value);
+        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, touch, hooks).await
     }
 
     /// Atomically deletes `key` and returns its value. Of several concurrent callers, only one gets
@@ -193,8 +193,8 @@ impl Handle {
     pub async fn take(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let take = |shard: &mut Shard, key: &[u8]| shard.take(key);
         let key = key.as_ref().to_vec();
-        let copies = self.as_command(|| Some(equivalent::take(&key)), equivalent::value);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, take, copies).await
+        let hooks = self.as_command(|| Some(equivalent::take(&key)), equivalent::value);
+        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, take, hooks).await
     }
 
     /// Deletes `key` only if its current version is `version`. Returns true if it was deleted.
@@ -225,9 +225,9 @@ impl Handle {
         let (key, suffix) = (key.as_ref().to_vec(), suffix.into());
         let bytes = suffix.len();
         let words = || Some(equivalent::append(&key, &suffix));
-        let copies = self.as_command(words, equivalent::length);
+        let hooks = self.as_command(words, equivalent::length);
         let append = move |shard: &mut Shard, key: &[u8]| shard.append(key, &suffix);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes }, append, copies).await
+        self.with_owner(KeyWork { access: Access::Write, key, bytes }, append, hooks).await
     }
 
     /// Adds `delta` to the decimal integer stored at `key` and returns the new value. A missing key
@@ -240,8 +240,8 @@ impl Handle {
         let add = move |shard: &mut Shard, key: &[u8]| shard.increment(key, delta);
         let key = key.as_ref().to_vec();
         let words = || Some(equivalent::increment(&key, delta));
-        let copies = self.as_command(words, equivalent::integer);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, add, copies).await
+        let hooks = self.as_command(words, equivalent::integer);
+        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, add, hooks).await
     }
 
     /// Sets or removes the expiry of `key`. Returns true if the key exists.
@@ -252,8 +252,8 @@ impl Handle {
     pub async fn expire(&self, key: impl AsRef<[u8]>, expiry: Expiry) -> Result<bool, Error> {
         let expire = move |shard: &mut Shard, key: &[u8]| shard.expire(key, expiry);
         let key = key.as_ref().to_vec();
-        let copies = self.as_command(|| equivalent::expire(&key, expiry), equivalent::flag);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, expire, copies).await
+        let hooks = self.as_command(|| equivalent::expire(&key, expiry), equivalent::flag);
+        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, expire, hooks).await
     }
 
     /// Like [`Handle::run_on_all`], but also allowed in a cluster, where it sees only the local
@@ -426,12 +426,12 @@ impl Handle {
         &self,
         KeyWork { access, key, bytes }: KeyWork,
         mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
-        copies: ReplicationHooks<T>,
+        hooks: ReplicationHooks<T>,
     ) -> Result<T, Error> {
         let token = self.token_of(&key);
         let header = JobHeader { access, key: key.clone(), level: self.level, bytes };
         let work = move |shards: &mut Shards| work(shards.of(token), &key);
-        let (job, answer) = repeatable_about(header, Some(token), work, copies);
+        let (job, answer) = repeatable_about(header, Some(token), work, hooks);
         let core = self.node.layout.core_of(token);
         self.post(core, Message::Job(job)).await?;
         // An interrupted read has no effect, so its outcome is never unknown.

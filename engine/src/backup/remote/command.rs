@@ -110,7 +110,7 @@ struct Running<'a> {
 impl Running<'_> {
     /// Services the pipes until the program exits.
     fn finish(&mut self, limits: &Limits) -> io::Result<ExitStatus> {
-        let begun_at = Instant::now();
+        let started_at = Instant::now();
         self.child.stdin.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
         self.child.stdout.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
         self.child.stderr.iter().try_for_each(|pipe| ioctl_fionbio(pipe, true))?;
@@ -128,7 +128,7 @@ impl Running<'_> {
             if self.output.len() > RESPONSE_BYTES_MAX {
                 return Err(io::Error::other("its output exceeds the size limit"));
             }
-            limits.check(begun_at).map_err(io::Error::other)?;
+            limits.check(started_at).map_err(io::Error::other)?;
             self.wait();
         }
     }

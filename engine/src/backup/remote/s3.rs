@@ -52,10 +52,10 @@ impl S3Store {
         key: &str,
         work: impl Future<Output = object_store::Result<T>>,
     ) -> Result<T, String> {
-        let begun_at = Instant::now();
+        let started_at = Instant::now();
         let aborted = async {
             loop {
-                self.limits.check(begun_at)?;
+                self.limits.check(started_at)?;
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };

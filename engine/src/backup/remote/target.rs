@@ -123,12 +123,12 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// Fails if a call that started at `begun_at` must be aborted.
-    pub(super) fn check(&self, begun_at: Instant) -> Result<(), String> {
+    /// Fails if a call that started at `started_at` must be aborted.
+    pub(super) fn check(&self, started_at: Instant) -> Result<(), String> {
         if self.quit.load(Ordering::Acquire) {
             return Err("the node is stopping".to_owned());
         }
-        if begun_at.elapsed() > self.timeout {
+        if started_at.elapsed() > self.timeout {
             return Err(format!("timed out after {}", humantime::format_duration(self.timeout)));
         }
         Ok(())

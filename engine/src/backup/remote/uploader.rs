@@ -46,7 +46,7 @@ pub(crate) struct UploadMetrics {
 
 impl UploadMetrics {
     /// Describes any problem that needs an operator's attention.
-    pub(crate) fn trouble(&self) -> Option<String> {
+    pub(crate) fn describe_problem(&self) -> Option<String> {
         let damaged = self.damaged.as_ref().filter(|(cut_ms, _)| *cut_ms >= self.newest_ms);
         let damaged =
             damaged.map(|(_, name)| format!("snapshot {name} was uploaded with damaged records"));
@@ -86,7 +86,7 @@ impl Uploader {
         keep: usize,
     ) -> std::io::Result<Self> {
         let (shared, (parker, unparker)) = (Arc::<Shared>::default(), parking::pair());
-        let mut rounds = Rounds {
+        let mut worker = UploadWorker {
             store,
             snapshots,
             keep,
@@ -95,7 +95,7 @@ impl Uploader {
             cleanup_after: None,
         };
         let thread = std::thread::Builder::new().name("gridkv-upload".to_owned());
-        let thread = thread.spawn(move || rounds.run(&parker))?;
+        let thread = thread.spawn(move || worker.run(&parker))?;
         *shared.thread.lock().unwrap_or_else(PoisonError::into_inner) = Some(thread);
         Ok(Self { shared, quit, unparker })
     }
@@ -137,7 +137,7 @@ impl Drop for Uploader {
 }
 
 /// The state of the upload thread.
-struct Rounds {
+struct UploadWorker {
     store: Box<dyn Store>,
     snapshots: PathBuf,
     keep: usize,
@@ -147,21 +147,21 @@ struct Rounds {
     cleanup_after: Option<UploadedPart>,
 }
 
-impl Rounds {
+impl UploadWorker {
     fn run(&mut self, parker: &parking::Parker) {
         // Ignore errors: uploads work at any priority.
         let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
-        let mut pause = RETRY_MIN;
+        let mut backoff = RETRY_MIN;
         while !self.has_quit() {
             let failure = self.round();
             let succeeded = failure.is_none();
             self.shared.metrics().failure = failure;
             if succeeded {
-                pause = RETRY_MIN;
+                backoff = RETRY_MIN;
                 parker.park();
             } else {
-                parker.park_timeout(pause);
-                pause = (pause * 2).min(RETRY_MAX);
+                parker.park_timeout(backoff);
+                backoff = (backoff * 2).min(RETRY_MAX);
             }
         }
     }
@@ -197,22 +197,22 @@ impl Rounds {
     }
 
     fn send(&mut self, name: &SnapshotName) -> Result<(), String> {
-        let begun_at = Instant::now();
+        let started_at = Instant::now();
         let snapshot = SnapshotFiles::open(&self.snapshots.join(name.as_str()));
         let snapshot = snapshot.map_err(|error| error.to_string())?;
-        let (copy, bytes) = upload(&*self.store, name, &snapshot)?;
+        let (uploaded, bytes) = upload(&*self.store, name, &snapshot)?;
         snapshot.mark_sent().map_err(|error| error.to_string())?;
-        let (id, took) = (&copy.id, begun_at.elapsed());
-        tracing::info!(%id, owner = copy.owner, bytes, ?took, "snapshot uploaded and verified");
+        let (id, took) = (&uploaded.id, started_at.elapsed());
+        tracing::info!(%id, owner = uploaded.owner, bytes, ?took, "snapshot uploaded and verified");
         let mut metrics = self.shared.metrics();
         metrics.sent_count += 1;
         metrics.sent_bytes += bytes;
-        if copy.is_damaged {
+        if uploaded.is_damaged {
             metrics.damaged = metrics.damaged.take().max(Some((id.cut_ms, id.name.clone())));
         } else {
             metrics.newest_ms = metrics.newest_ms.max(id.cut_ms);
         }
-        self.cleanup_after = Some(copy);
+        self.cleanup_after = Some(uploaded);
         Ok(())
     }
 

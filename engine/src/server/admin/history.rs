@@ -70,7 +70,7 @@ impl History {
         let mut verdicts = Verdicts::new(Instant::now());
         while self.pause(SAMPLE_INTERVAL) {
             // A stopped or hung core yields no sample, and the page shows the gap.
-            if let Ok((mut sample, now)) = block_on(look(handle, &before)) {
+            if let Ok((mut sample, now)) = block_on(observe(handle, &before)) {
                 before = now;
                 handle.node().reports().set_times(sample.p99());
                 let mut kept = self.kept();
@@ -90,7 +90,7 @@ impl History {
                 }
             }
             if let Ok(health) = block_on(handle.health()) {
-                verdicts.look(&handle.node().events(), Instant::now(), &health);
+                verdicts.observe(&handle.node().events(), Instant::now(), &health);
             }
         }
     }
@@ -104,8 +104,8 @@ impl History {
     /// Returns the samples from `number` on, waiting up to two intervals for one to arrive. Returns
     /// `None` if recording has stopped.
     pub(super) fn since(&self, number: u64) -> Option<Vec<Sample>> {
-        let is_none = |kept: &mut Samples| !kept.is_stopped && kept.next_number <= number;
-        let waited = self.0.1.wait_timeout_while(self.kept(), 2 * SAMPLE_INTERVAL, is_none);
+        let must_wait = |kept: &mut Samples| !kept.is_stopped && kept.next_number <= number;
+        let waited = self.0.1.wait_timeout_while(self.kept(), 2 * SAMPLE_INTERVAL, must_wait);
         let (kept, _) = waited.unwrap_or_else(PoisonError::into_inner);
         let new = kept.samples.iter().filter(|sample| sample.number >= number);
         (!kept.is_stopped).then(|| new.cloned().collect())
@@ -132,7 +132,7 @@ impl Sample {
 }
 
 /// Takes a sample. `before` holds the cumulative latency histograms at the previous sample.
-async fn look(handle: &Handle, before: &RequestStats) -> Result<(Sample, RequestStats), Error> {
+async fn observe(handle: &Handle, before: &RequestStats) -> Result<(Sample, RequestStats), Error> {
     let (now, totals) = (request_stats(handle).await?, Totals::collect(handle).await?);
     let mut rates = [0.0; 3];
     let mut latencies = [None; 3];

@@ -307,8 +307,9 @@ fn serve_allowed(
             let order = order.decode_utf8_lossy().escape_debug().to_string();
             let user = access::user_of(request, &service.handle);
             let user = user.map(|name| format!("{name} at ")).unwrap_or_default();
-            let told = format!("{user}{} requested {order}: {}", client.ip(), body.trim_end());
-            service.handle.node().events().note(told);
+            let event_text =
+                format!("{user}{} requested {order}: {}", client.ip(), body.trim_end());
+            service.handle.node().events().note(event_text);
             (status, body)
         }
     };

@@ -147,7 +147,7 @@ mod tests {
         }
         ends.truncate(4);
         let (mut ready, mut gone) = (Vec::new(), Vec::new());
-        let mut look = |count: usize| {
+        let mut poll_until = |count: usize| {
             while ready.len() + gone.len() < count {
                 let settled = pending.wait(None).unwrap();
                 ready.extend(settled.ready.iter().map(|it| it.number));
@@ -156,9 +156,9 @@ mod tests {
             ready.sort_unstable();
             (ready.clone(), gone.clone())
         };
-        assert_eq!(look(3), (vec![2, 3], vec![4]));
+        assert_eq!(poll_until(3), (vec![2, 3], vec![4]));
         ends[1].write_all(&whole[9..]).unwrap();
-        assert_eq!(look(4), (vec![1, 2, 3], vec![4]));
+        assert_eq!(poll_until(4), (vec![1, 2, 3], vec![4]));
         assert_eq!(pending.waiting.len(), 1);
     }
 }

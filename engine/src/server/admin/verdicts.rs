@@ -19,7 +19,7 @@ impl Verdicts {
         Self { verdict: HealthVerdict::Ok, kinds: BTreeSet::new(), since: now }
     }
 
-    pub(super) fn look(&mut self, events: &Events, now: Instant, health: &Health) {
+    pub(super) fn observe(&mut self, events: &Events, now: Instant, health: &Health) {
         let verdict = health.verdict();
         let before = std::mem::replace(&mut self.verdict, verdict);
         if verdict == HealthVerdict::Ok {
@@ -60,22 +60,22 @@ mod tests {
             ..Health::default()
         };
         let seconds = |count| start + Duration::from_secs(count);
-        verdicts.look(&events, start, &Health::default());
-        verdicts.look(&events, seconds(2), &down(&["too few replicas of 9 slots"]));
-        verdicts.look(&events, seconds(4), &down(&["too few replicas of 8 slots"]));
+        verdicts.observe(&events, start, &Health::default());
+        verdicts.observe(&events, seconds(2), &down(&["too few replicas of 9 slots"]));
+        verdicts.observe(&events, seconds(4), &down(&["too few replicas of 8 slots"]));
         let both = down(&["too few replicas of 7 slots", "c dead for 1s"]);
-        verdicts.look(&events, seconds(6), &both);
+        verdicts.observe(&events, seconds(6), &both);
         let later = down(&["too few replicas of 7 slots", "c dead for 1m 2s"]);
-        verdicts.look(&events, seconds(8), &later);
-        verdicts.look(&events, seconds(9), &Health::default());
-        verdicts.look(&events, seconds(11), &Health::default());
-        let told = events.latest();
-        let told: Vec<&str> = told.iter().rev().map(|event| event.text()).collect();
+        verdicts.observe(&events, seconds(8), &later);
+        verdicts.observe(&events, seconds(9), &Health::default());
+        verdicts.observe(&events, seconds(11), &Health::default());
+        let logged = events.latest();
+        let logged: Vec<&str> = logged.iter().rev().map(|event| event.text()).collect();
         let expected = [
             "DOWN: too few replicas of 9 slots",
             "DOWN: too few replicas of 7 slots; c dead for 1s",
             "OK again after 7s",
         ];
-        assert_eq!(told, expected);
+        assert_eq!(logged, expected);
     }
 }

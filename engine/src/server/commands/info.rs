@@ -89,7 +89,7 @@ const SECTIONS: [Section; 13] = [
     ("memory", info_memory),
     ("persistence", info_persistence),
     ("stats", info_stats),
-    ("turns", info_turns),
+    ("turns", info_event_loop),
     ("replication", info_replication),
     ("cpu", info_cpu),
     ("commandstats", |report, _, metrics| write_command_stats(report, &metrics.request_stats)),
@@ -277,7 +277,7 @@ fn info_stats(report: &mut String, call: &TaskCall, metrics: &InfoData) {
 
 /// Writes the waiting times and the longest event loop iterations by cause, which have no Redis
 /// equivalent.
-fn info_turns(report: &mut String, _: &TaskCall, metrics: &InfoData) {
+fn info_event_loop(report: &mut String, _: &TaskCall, metrics: &InfoData) {
     for (reason, key) in Waits::REASONS {
         let waited = metrics.totals.all.counters.waits.get(key);
         line(report, &format!("gridkv_wait_usec_{reason}"), waited.as_micros());

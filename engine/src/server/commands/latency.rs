@@ -28,7 +28,7 @@ pub(crate) async fn request_stats(handle: &Handle) -> Result<RequestStats, Error
 
 async fn spikes(handle: &Handle) -> Result<Spikes, Error> {
     let cores =
-        handle.on_all_cores(|runtime: &mut ServerCore| runtime.state.turns.spikes()).await?;
+        handle.on_all_cores(|runtime: &mut ServerCore| runtime.state.timings.spikes()).await?;
     let mut all = Spikes::default();
     cores.iter().for_each(|core| all.merge(core));
     Ok(all)
@@ -133,7 +133,7 @@ pub(crate) fn reset(call: TaskCall) -> Task {
         let forget = move |runtime: &mut ServerCore| {
             runtime
                 .state
-                .turns
+                .timings
                 .forget_spikes(|it| events.is_empty() || events.iter().any(|e| e == it))
         };
         let mut forgotten: Vec<_> =

@@ -18,8 +18,8 @@ pub(super) async fn type_of(
     handle: &Handle,
     key: &[u8],
 ) -> Result<Option<gridkv_cluster::ValueType>, Error> {
-    let look = |shard: &mut Shard, key: &[u8]| {
-        Ok(shard.look(shard.key(key))?.map(|record| record.value_type))
+    let inspect = |shard: &mut Shard, key: &[u8]| {
+        Ok(shard.inspect(shard.key(key))?.map(|record| record.value_type))
     };
-    handle.on_owner(Access::Read, key.to_vec(), look).await
+    handle.on_owner(Access::Read, key.to_vec(), inspect).await
 }

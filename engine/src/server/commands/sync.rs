@@ -90,7 +90,7 @@ async fn read(
         let fitting = rest.take_while(|(at, _)| *at == 0 || !effort.is_spent());
         let records = for_all(fitting, |(_, key)| {
             let key = Key::new(shards.token_key(), key);
-            Ok(shards.of(key.token).look(key)?.map(Versioned::from))
+            Ok(shards.of(key.token).inspect(key)?.map(Versioned::from))
         })?;
         Ok((std::mem::take(&mut own), records))
     };

@@ -80,7 +80,7 @@ async fn move_in_steps(handle: &Handle, source: &[u8], target: &[u8], how: Move)
     } else {
         let write = move |shard: &mut Shard, key: &[u8]| {
             let key = shard.key(key);
-            let is_free = shard.look(key)?.is_none() || how.replaces_target;
+            let is_free = shard.inspect(key)?.is_none() || how.replaces_target;
             if is_free {
                 shard.write_as(key, value_type, &value, expires_at)?;
             }

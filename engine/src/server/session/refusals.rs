@@ -113,8 +113,8 @@ fn unknown_command(arguments: &[&[u8]]) -> Failure {
         if shown.len() >= 128 {
             break;
         }
-        let room = 128 - shown.len();
-        shown.push_str(&format!("'{}' ", text(&argument[..argument.len().min(room)])));
+        let spare_bytes = 128 - shown.len();
+        shown.push_str(&format!("'{}' ", text(&argument[..argument.len().min(spare_bytes)])));
     }
     Failure::text(format!("ERR unknown command '{name}', with args beginning with: {shown}"))
 }

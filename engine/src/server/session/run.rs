@@ -70,7 +70,7 @@ impl Session {
         self.run(state, header, arguments);
         let took = before.elapsed();
         state.core.effort().add_time(took);
-        state.turns.note_command(command.name, took);
+        state.timings.note_command(command.name, took);
         state.note_time(took, arguments, &self.client);
     }
 

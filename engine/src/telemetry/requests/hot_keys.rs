@@ -77,7 +77,7 @@ pub(crate) struct HotKeys {
     random: fastrand::Rng,
     present: Summary,
     before: Summary,
-    begun_at: Instant,
+    started_at: Instant,
     /// Keys, each with the size in bytes of its largest request or reply.
     large: Vec<(Vec<u8>, usize)>,
     /// The size in bytes that a key needs to enter the list of the largest.
@@ -91,7 +91,7 @@ impl HotKeys {
             random: fastrand::Rng::new(),
             present: Summary::default(),
             before: Summary::default(),
-            begun_at: now,
+            started_at: now,
             large: Vec::new(),
             large_min: LARGE_BYTES_MIN,
         }
@@ -126,17 +126,17 @@ impl HotKeys {
 
     /// Starts a new summary if the window has elapsed. Called on every tick.
     pub(crate) fn tick(&mut self, now: Instant) {
-        let lasted = now.saturating_duration_since(self.begun_at);
+        let lasted = now.saturating_duration_since(self.started_at);
         if lasted >= WINDOW {
             self.before = std::mem::take(&mut self.present);
             self.before.lasted = lasted;
-            self.begun_at = now;
+            self.started_at = now;
         }
     }
 
     /// Returns the hottest keys in descending order.
     pub(crate) fn hot(&self, now: Instant) -> Vec<HotKey> {
-        let lasted = now.saturating_duration_since(self.begun_at) + self.before.lasted;
+        let lasted = now.saturating_duration_since(self.started_at) + self.before.lasted;
         let seconds = lasted.as_secs_f64().max(0.1);
         let mut hot: Vec<HotKey> = Vec::new();
         let known = self.present.keys.iter().chain(&self.before.keys);

@@ -190,7 +190,7 @@ impl Latencies {
         Self { request_stats, now, begun: None, counts, counted: Vec::new(), late: Vec::new() }
     }
 
-    pub(crate) fn begin_turn(&mut self, now: Instant) {
+    pub(crate) fn begin_iteration(&mut self, now: Instant) {
         self.now = now;
     }
 
@@ -256,14 +256,14 @@ impl Latencies {
     }
 
     /// Called when the replies of this iteration have been sent.
-    pub(crate) fn end_turn(&mut self, now: Instant) {
+    pub(crate) fn end_iteration(&mut self, now: Instant) {
         while let Some(place) = self.counted.pop() {
             let count = std::mem::take(&mut self.counts[place]);
             let took = now.saturating_duration_since(self.now);
             self.times(place).record(took, u64::from(count));
         }
-        while let Some((place, begun_at, count)) = self.late.pop() {
-            let took = now.saturating_duration_since(begun_at);
+        while let Some((place, started_at, count)) = self.late.pop() {
+            let took = now.saturating_duration_since(started_at);
             self.times(place).record(took, u64::from(count));
         }
     }
@@ -312,7 +312,7 @@ mod tests {
         }
         latencies.begin(command("set"));
         latencies.end(100, 5, true);
-        latencies.end_turn(start + MILLI);
+        latencies.end_iteration(start + MILLI);
         assert_eq!(count(&latencies, "get", MILLI), 3);
         assert_eq!(count(&latencies, "set", MILLI), 1);
         let request_stats = latencies.request_stats();
@@ -331,12 +331,12 @@ mod tests {
         let first = latencies.later(&[b"key"]);
         let second = latencies.later(&[b"other"]);
         latencies.end(30, 4, false);
-        latencies.end_turn(start + MILLI);
+        latencies.end_iteration(start + MILLI);
         assert_eq!(count(&latencies, "mget", MILLI), 0);
-        latencies.begin_turn(start + 50 * MILLI);
+        latencies.begin_iteration(start + 50 * MILLI);
         latencies.complete(&first, 7);
         latencies.complete(&second, 7);
-        latencies.end_turn(start + 51 * MILLI);
+        latencies.end_iteration(start + 51 * MILLI);
         assert_eq!(count(&latencies, "mget", 51 * MILLI), 1);
         assert_eq!(latencies.request_stats().commands().count(), 1);
     }

@@ -33,7 +33,7 @@ const FIRST_BRIDGE: u64 = 16;
 /// Maximum number of receive calls per event loop iteration.
 const RECEIVE_COUNT_MAX: usize = 4;
 /// The number of bytes that a bridge copies at once.
-const PIECE_BYTES: usize = 64 << 10;
+const COPY_BUFFER_BYTES: usize = 64 << 10;
 
 /// Maximum number of connections.
 const PEER_COUNT_MAX: usize = 4_096;
@@ -71,7 +71,7 @@ pub(super) struct Driver {
     ready: BTreeSet<u64>,
     /// Bridges that have more work, which resumes in the next iteration.
     unfinished: BTreeSet<u64>,
-    piece: Vec<u8>,
+    copy_buffer: Vec<u8>,
     /// The buffer for outgoing packets.
     pub(super) out: Vec<u8>,
 }
@@ -111,7 +111,7 @@ impl Driver {
             due: BTreeSet::new(),
             ready: BTreeSet::new(),
             unfinished: BTreeSet::new(),
-            piece: vec![0; PIECE_BYTES],
+            copy_buffer: vec![0; COPY_BUFFER_BYTES],
             out: Vec::new(),
         })
     }
@@ -119,13 +119,13 @@ impl Driver {
     /// Runs until [`Command::Quit`].
     pub(super) fn run(mut self) {
         let mut events = Vec::with_capacity(256);
-        let mut is_over = false;
-        while !is_over {
+        let mut must_quit = false;
+        while !must_quit {
             self.wait(&mut events);
             for event in events.drain(..) {
                 match event.data.u64() {
                     PACKETS => self.receive(),
-                    COMMANDS => is_over |= self.take_commands(),
+                    COMMANDS => must_quit |= self.run_commands(),
                     TCP_LISTENER => self.refuse_tcp_peers(),
                     number => {
                         if let Some((_, bridge)) = self.bridges.get_mut(&number) {
@@ -173,7 +173,7 @@ impl Driver {
         let Some((handle, bridge)) = self.bridges.get_mut(&number) else { return };
         let peer = self.peers.get_mut(handle).expect("a bridge is removed with its connection");
         self.due.insert(*handle);
-        match bridge.pump(&mut peer.connection, &mut self.piece) {
+        match bridge.pump(&mut peer.connection, &mut self.copy_buffer) {
             Progress::Wait => {}
             Progress::Again => {
                 self.unfinished.insert(number);
@@ -273,7 +273,7 @@ impl Driver {
     }
 
     /// Executes the commands of the cores. Returns true if the thread must stop.
-    fn take_commands(&mut self) -> bool {
+    fn run_commands(&mut self) -> bool {
         while let Some(command) = self.shared.commands.pop() {
             match command {
                 Command::Dial(address, socket) => match self.connection_to(address) {
@@ -362,7 +362,7 @@ impl Driver {
         if peer.connection.is_drained() {
             round_trips.remove(&peer.number);
             drop(round_trips);
-            self.lose(handle, "the QUIC connection is closed");
+            self.on_connection_lost(handle, "the QUIC connection is closed");
             self.peers.remove(&handle);
         } else if peer.key.is_some() {
             round_trips.insert(peer.number, peer.connection.rtt());
@@ -382,7 +382,9 @@ impl Driver {
                 // was killed.
                 self.by_address.insert(peer.address, handle);
             }
-            Event::ConnectionLost { reason } => self.lose(handle, &reason.to_string()),
+            Event::ConnectionLost { reason } => {
+                self.on_connection_lost(handle, &reason.to_string())
+            }
             Event::DatagramReceived => {
                 while let Some(bytes) = peer.receive_datagram() {
                     self.shared.datagrams.try_push((bytes, peer.address), DATAGRAM_COUNT_MAX);
@@ -480,11 +482,11 @@ impl Driver {
         let peer = self.peers.get_mut(&handle).expect("the caller has looked it up");
         let bytes = Bytes::from_static(reason.as_bytes());
         peer.connection.close(Instant::now(), VarInt::from_u32(0), bytes);
-        self.lose(handle, reason);
+        self.on_connection_lost(handle, reason);
     }
 
     /// Cleans up a lost or drained connection: ends its streams and fails its pending dials.
-    fn lose(&mut self, handle: ConnectionHandle, reason: &str) {
+    fn on_connection_lost(&mut self, handle: ConnectionHandle, reason: &str) {
         let peer = self.peers.get_mut(&handle).expect("the caller has looked it up");
         peer.fail(reason);
         for number in std::mem::take(&mut peer.bridges).into_values() {

@@ -52,7 +52,7 @@ pub(super) struct DiskState {
     /// The current epoch. Handles from earlier epochs are inert.
     pub(super) epoch: u64,
     /// The poll at which power is lost. No operation completes from then until the crash.
-    powerless_from: Option<u64>,
+    power_lost_at: Option<u64>,
     pub(super) event_hash: u64,
     rng: Rng,
     /// Number of polls so far.
@@ -71,7 +71,7 @@ impl DiskState {
             files,
             unfreed_bytes: 0,
             epoch: 0,
-            powerless_from: None,
+            power_lost_at: None,
             event_hash: seed,
             rng: Rng::with_seed(seed),
             now: 0,
@@ -99,7 +99,7 @@ impl DiskState {
     pub(super) fn is_ending(&self) -> bool {
         let next = self.in_flight.first_key_value();
         !self.completed.is_empty()
-            || next.is_some_and(|((ends_at, ..), _)| *ends_at <= self.now + 1)
+            || next.is_some_and(|((completes_at, ..), _)| *completes_at <= self.now + 1)
     }
 
     /// Submits an operation, and picks the poll at which it completes.
@@ -118,14 +118,14 @@ impl DiskState {
             self.fill(*file, *offset, buffer);
             it.is_filled = true;
         }
-        let mut ends_at = self.now + self.rng.u64(1..=POLL_COUNT_MAX);
+        let mut completes_at = self.now + self.rng.u64(1..=POLL_COUNT_MAX);
         if self.chance(self.faults.slow_operation) {
-            ends_at += self.rng.u64(1..=SLOW_POLL_COUNT_MAX);
+            completes_at += self.rng.u64(1..=SLOW_POLL_COUNT_MAX);
             self.counts.slow_count += 1;
         }
         let tiebreak = self.rng.u64(..);
-        self.record_event(&it.op, id, ends_at);
-        self.in_flight.insert((ends_at, tiebreak, id), it);
+        self.record_event(&it.op, id, completes_at);
+        self.in_flight.insert((completes_at, tiebreak, id), it);
         id
     }
 
@@ -136,7 +136,7 @@ impl DiskState {
 
     pub(super) fn wait(&mut self) -> io::Result<()> {
         while self.completed.is_empty() {
-            if self.is_powerless() {
+            if self.is_power_lost() {
                 return Err(Errno::IO.into());
             }
             if self.in_flight.is_empty() {
@@ -154,7 +154,7 @@ impl DiskState {
         buffer: &mut Buffer,
     ) -> io::Result<()> {
         self.counts.read_now_count += 1;
-        if self.is_powerless() {
+        if self.is_power_lost() {
             return Err(Errno::IO.into());
         }
         if let Some(refusal) = self.read_refusal(file, offset, buffer.len()) {
@@ -186,7 +186,7 @@ impl DiskState {
         }
         self.epoch += 1;
         self.unfreed_bytes = 0;
-        self.powerless_from = None;
+        self.power_lost_at = None;
         self.counts.crash_count += u64::from(end == Interruption::Crash);
         self.counts.kill_count += u64::from(end == Interruption::Kill);
         self.mix(&[self.epoch, self.counts.lost_sector_count]);
@@ -224,16 +224,16 @@ impl DiskState {
 
     /// Schedules a loss of power after `polls` polls.
     pub(super) fn lose_power_after(&mut self, polls: u64) {
-        self.powerless_from = Some(self.now + polls);
+        self.power_lost_at = Some(self.now + polls);
     }
 
-    fn is_powerless(&self) -> bool {
-        self.powerless_from.is_some_and(|from| self.now >= from)
+    fn is_power_lost(&self) -> bool {
+        self.power_lost_at.is_some_and(|from| self.now >= from)
     }
 
     /// Advances time by one poll, and completes the operations that are due.
     pub(super) fn pass(&mut self) {
-        if self.is_powerless() {
+        if self.is_power_lost() {
             return;
         }
         self.now += 1;

@@ -222,7 +222,7 @@ impl Run {
             9 => self.write_batch(),
             10..12 => self.delete(),
             12..15 => self.read(),
-            15..19 => self.turns(),
+            15..19 => self.ticks(),
             _ => match self.rng.u8(..10) {
                 0 => self.clear(),
                 4 => self.forget(),
@@ -314,7 +314,7 @@ impl Run {
         assert!(self.store.promised() >= self.promised);
     }
 
-    fn turns(&mut self) {
+    fn ticks(&mut self) {
         for _ in 0..self.rng.u32(1..12) {
             self.turn();
         }

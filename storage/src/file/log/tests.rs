@@ -453,20 +453,20 @@ fn log_reports_its_buffered_memory() {
     for _ in 0..10_000 {
         rig.append(500, Priority::Ordinary).unwrap();
     }
-    let told = |rig: &Rig| rig.log.buffer_bytes() - idle;
+    let reported = |rig: &Rig| rig.log.buffer_bytes() - idle;
     let all = 5 << 20..16 << 20;
-    assert!(all.contains(&told(&rig)), "{}", told(&rig));
+    assert!(all.contains(&reported(&rig)), "{}", reported(&rig));
     rig.run_until(|log| log.durable == log.position && log.spare.is_some());
     let contents = 200 << 10..5 << 20;
-    assert!(contents.contains(&told(&rig)), "{}", told(&rig));
-    let before = told(&rig);
+    assert!(contents.contains(&reported(&rig)), "{}", reported(&rig));
+    let before = reported(&rig);
     rig.log.force_roll().unwrap();
     let all = before..before + (2 << 20);
-    assert!(all.contains(&told(&rig)), "the contents are not written yet");
+    assert!(all.contains(&reported(&rig)), "the contents are not written yet");
     rig.log.write_contents();
-    assert!(contents.contains(&told(&rig)), "{}", told(&rig));
+    assert!(contents.contains(&reported(&rig)), "{}", reported(&rig));
     rig.run_until(Log::is_quiet);
-    assert!(told(&rig) + (300 << 10) < before);
+    assert!(reported(&rig) + (300 << 10) < before);
 }
 
 #[test]

@@ -33,7 +33,7 @@ fn filled(disk: &SimulatedDisk, count: u64) -> FileStorage<SimulatedDisk> {
 
 /// Runs event loop iterations at a fixed time while memory reclamation has work, at most `count`
 /// times.
-fn turns(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
+fn ticks(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
     let now = Instant::from_nanos(1 << 40);
     for done in 0..count {
         store.turn(now);
@@ -48,7 +48,7 @@ fn turns(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
 #[test]
 fn lowered_bound_is_reached_without_writes() {
     let mut store = filled(&SimulatedDisk::new(1, Faults::NONE), 30_000);
-    turns(&mut store, 10);
+    ticks(&mut store, 10);
     assert_eq!(store.reclaim_due_at(), None);
     let bound = 3 << 20;
     store.set_memory_limit(Some(bound), Eviction::Lfu);
@@ -58,7 +58,7 @@ fn lowered_bound_is_reached_without_writes() {
     let cached = store.cache.stats().key_count;
     assert!((27_000..30_000).contains(&cached), "{cached} keys are left after one write");
     assert!(store.memory_bytes() > bound, "a write is not rejected while the cache shrinks");
-    let count = turns(&mut store, 1_000);
+    let count = ticks(&mut store, 1_000);
     assert!((5..1_000).contains(&count), "{count} ticks");
     assert!(store.memory_bytes() <= bound);
     assert_eq!(store.reclaim_due_at(), None);
@@ -76,16 +76,16 @@ fn bound_below_the_index_refuses_without_spinning() {
     let mutation = Mutation::new(b"new", Some(&VALUE), version);
     let refused = store.apply(contract::token_of(b"new"), &mutation, START);
     assert!(matches!(refused, Err(Error::OutOfMemory { .. })), "{refused:?}");
-    assert!(turns(&mut store, 1_000) < 1_000, "what cannot be freed is not tried for ever");
+    assert!(ticks(&mut store, 1_000) < 1_000, "what cannot be freed is not tried for ever");
     assert_eq!(store.cache.stats().key_count, 0);
 }
 
 #[test]
 fn cleared_store_is_freed_during_new_writes() {
     let mut store = filled(&SimulatedDisk::new(3, Faults::NONE), 30_000);
-    turns(&mut store, 10);
+    ticks(&mut store, 10);
     store.set_memory_limit(Some(6 << 20), Eviction::Lfu);
-    turns(&mut store, 1_000);
+    ticks(&mut store, 1_000);
     let full = store.memory_bytes();
     assert!(full > 4 << 20);
     store.clear(contract::version(40_000)).unwrap();
@@ -94,7 +94,7 @@ fn cleared_store_is_freed_during_new_writes() {
     set(&mut store, b"new", &VALUE, 50_000);
     assert_eq!(store.stats().key_count, 1);
     assert!(store.memory_bytes() > full / 2, "a write frees a little");
-    let count = turns(&mut store, 10_000);
+    let count = ticks(&mut store, 10_000);
     assert!((5..10_000).contains(&count), "{count} ticks");
     assert!(store.memory_bytes() < 1 << 18, "{} bytes are left", store.memory_bytes());
 }

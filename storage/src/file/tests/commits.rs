@@ -173,7 +173,7 @@ struct Steady {
 }
 
 impl Steady {
-    const TURN: Duration = Duration::from_millis(1);
+    const TICK: Duration = Duration::from_millis(1);
 
     fn new(seed: u64, interval: Duration, faults: Faults) -> Self {
         let disk = SimulatedDisk::new(seed, Faults::NONE);
@@ -208,8 +208,8 @@ impl Steady {
     }
 
     fn turn(&mut self) {
-        self.now += Self::TURN;
-        self.rig.turn_after(Self::TURN);
+        self.now += Self::TICK;
+        self.rig.turn_after(Self::TICK);
         let durable = self.rig.store.durable();
         while self.waiting.pop_front_if(|(position, _)| *position <= durable).is_some() {}
     }

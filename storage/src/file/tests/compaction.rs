@@ -179,7 +179,7 @@ fn expired_records_leave_the_disk() {
 
 /// Restarts a store repeatedly, with some load before each restart. Returns the largest segment
 /// count observed after a restart.
-fn segments_over_restarts(seed: u64, keys_a_round: u32, turns: u32, is_crash: bool) -> u64 {
+fn segments_over_restarts(seed: u64, keys_a_round: u32, ticks: u32, is_crash: bool) -> u64 {
     let (mut rig, disk) = Rig::new(seed);
     let (mut model, mut segment_count_max) = (Model::new(), 0);
     for round in 0..30_u32 {
@@ -193,7 +193,7 @@ fn segments_over_restarts(seed: u64, keys_a_round: u32, turns: u32, is_crash: bo
                 rig.set(&key, &value);
                 model.insert(key, value);
             }
-            (0..turns).for_each(|_| rig.turn());
+            (0..ticks).for_each(|_| rig.turn());
         }
         rig.commit();
         if is_crash {

@@ -15,7 +15,7 @@ use crate::file::scan::scan;
 
 const FILES: u32 = 4;
 /// Maximum number of scan steps, and of reads that the scan may wait for.
-const WALK_STEPS_MAX: usize = 2_000;
+const SCAN_STEPS_MAX: usize = 2_000;
 
 fn aligned(bytes: &[u8]) -> Buffer {
     let mut buffer = Buffer::new();
@@ -90,7 +90,7 @@ fn patch(bytes: &mut [u8], patches: &[(prop::sample::Index, Vec<u8>)]) {
 fn open_and_use(disk: &SimulatedDisk) {
     let Ok(mut rig) = Rig::try_open(disk.clone(), small()) else { return };
     let mut from = Some(Token::MIN);
-    for _ in 0..WALK_STEPS_MAX {
+    for _ in 0..SCAN_STEPS_MAX {
         let Some(token) = from else { break };
         match rig.store.walk(token, 50, START, &mut |entry| assert!(entry.token >= token)) {
             Step::Done(next) => from = next,

@@ -154,13 +154,15 @@ fn linked_free_file_is_deleted_not_reused() {
 #[test]
 fn linked_file_waits_for_floor_and_promise() {
     let (mut churn, file) = (Churn::new(1), FileId(0));
-    let (told, later) = (Version::ZERO, contract::version(5));
-    for (floor, promised) in [(told, told), (later, told), (told, later), (later, later)] {
+    let (initial, later) = (Version::ZERO, contract::version(5));
+    for (floor, promised) in
+        [(initial, initial), (later, initial), (initial, later), (later, later)]
+    {
         let log = &mut churn.rig.store.log;
         (log.floor, log.promised) = (floor, promised);
         churn.names.borrow_mut().shared.clear();
         assert!(log.may_free(file));
         churn.names.borrow_mut().shared.insert(file);
-        assert_eq!(log.may_free(file), (floor, promised) == (told, told));
+        assert_eq!(log.may_free(file), (floor, promised) == (initial, initial));
     }
 }

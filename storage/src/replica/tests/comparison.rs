@@ -92,7 +92,10 @@ fn peer_learns_of_garbage_collected_deletions() {
     else {
         panic!("versions are answered with records");
     };
-    assert!(records.gone().eq([(gone, version(600))]), "excludes recent and locally present records");
+    assert!(
+        records.gone().eq([(gone, version(600))]),
+        "excludes recent and locally present records"
+    );
 }
 
 /// Repeats the request until the range is complete. Returns the number of records and bytes in each

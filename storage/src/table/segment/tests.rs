@@ -163,8 +163,8 @@ proptest! {
     #[test]
     fn homes_are_spread_over_segment_of_any_depth(depth in 0_u8..=48, prefix: u64, rest: u16) {
         let segment = Segment::with_array(depth, 127);
-        let behind = u64::from(rest) << 48 >> depth;
-        let position = (prefix & !(u64::MAX >> depth)) | behind;
+        let low_bits = u64::from(rest) << 48 >> depth;
+        let position = (prefix & !(u64::MAX >> depth)) | low_bits;
         prop_assert_eq!(segment.home(position), (usize::from(rest) * 127) >> 16);
     }
 }

@@ -27,7 +27,7 @@ fn main() {
     let joined = join(Options::lan(seed), many);
     print_line(&format!(
         "\n{many} nodes started simultaneously converge after {} s; {} datagrams and {} exchanges each",
-        seconds(joined.agreed_after),
+        seconds(joined.converged_after),
         joined.datagram_count / many as u64,
         joined.exchange_count / many as u64,
     ));

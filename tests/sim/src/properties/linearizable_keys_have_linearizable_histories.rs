@@ -20,22 +20,22 @@ pub(super) fn linearizable_keys_have_linearizable_histories(world: &mut World) {
             continue;
         }
         let operations = operations_on(world, key);
-        let mut agreed: Vec<&Operation> =
+        let mut linearizable: Vec<&Operation> =
             operations.into_iter().filter(|it| it.level == Level::Linearizable).collect();
-        let Some(first) = agreed.first().copied() else { continue };
+        let Some(first) = linearizable.first().copied() else { continue };
         let flushes = flushes(world, key);
-        agreed.extend(&flushes);
+        linearizable.extend(&flushes);
         if !is_kept(world, first, usize::from(world.options.replica_count) / 2 + 1) {
             continue;
         }
-        match linear::check(&agreed, drift_max) {
+        match linear::check(&linearizable, drift_max) {
             Verdict::Linearizable => {
-                checked += agreed.len() as u64;
+                checked += linearizable.len() as u64;
                 flushed += flushes.len() as u64;
             }
             Verdict::Undecided => undecided += 1,
             Verdict::Not(stuck) => {
-                let lines: Vec<String> = agreed.iter().map(|it| format!("{it:?}")).collect();
+                let lines: Vec<String> = linearizable.iter().map(|it| format!("{it:?}")).collect();
                 for line in lines {
                     world.trace.say(world.now, || line);
                 }

@@ -12,8 +12,8 @@ pub(super) fn membership_changes_complete(world: &World) -> Result<(), String> {
             return Err(format!("n{node} is no member"));
         };
         let members = topology.members.len();
-        let copies = usize::from(topology.replica_count).min(members);
-        let is_whole = topology.slots.iter().all(|run| run.present.len() == copies);
+        let factor = usize::from(topology.replica_count).min(members);
+        let is_whole = topology.slots.iter().all(|run| run.present.len() == factor);
         if members != world.options.node_count {
             return Err(format!("n{node} knows {members} members"));
         }

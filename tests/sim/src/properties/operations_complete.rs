@@ -17,7 +17,10 @@ pub(super) fn operations_complete(world: &World) -> Result<(), String> {
     }
     for (node, process) in world.running() {
         if !process.is_settled() {
-            return Err(format!("a request is pending at n{node}, which holds {:?}", process.held_now()));
+            return Err(format!(
+                "a request is pending at n{node}, which holds {:?}",
+                process.held_now()
+            ));
         }
         // A node that has lost its store accepts no writes, and no node accepts versions from a
         // clock that was far ahead.

@@ -11,7 +11,7 @@ pub(super) fn recovering_members_do_not_vote(world: &mut World, vote: &Asked) {
     let (watch, node) = (&world.watch, vote.replica);
     let Some(topology) = watch.topologies.get(&vote.installed) else { return };
     let member = topology.member(world.nodes[node].id(node));
-    let Some(member) = member.filter(|it| topology.behind.contains(&it.node)) else { return };
+    let Some(member) = member.filter(|it| topology.recovering.contains(&it.node)) else { return };
     let set = watch.placements[&vote.installed].set(token_of_key(vote.key));
     if set.since() != vote.ask.epoch {
         // The core's topology differed from its node's.

@@ -4,19 +4,19 @@
 use super::{cleared, is_kept, operations_on};
 use crate::clients::key_of;
 use crate::history::{Kind, Operation};
-use crate::scans::Walk;
+use crate::scans::Scan;
 use crate::world::World;
 
 pub(super) fn scans_return_every_stable_key(world: &mut World) {
-    let (mut checked, walks) = (0, std::mem::take(&mut world.walks.done));
+    let (mut checked, key_scans) = (0, std::mem::take(&mut world.key_scans.done));
     for key in 0..world.options.key_count {
         let (name, operations) = (key_of(key), operations_on(world, key));
-        for walk in &walks {
-            let count = walk.shown.iter().filter(|it| it.key == name).count();
-            let is_stable = is_stable(world, &operations, walk);
+        for scan in &key_scans {
+            let count = scan.shown.iter().filter(|it| it.key == name).count();
+            let is_stable = is_stable(world, &operations, scan);
             assert!(
                 count == 1 || (count == 0 && !is_stable),
-                "key-{key} is shown {count} times: {walk:?}"
+                "key-{key} is shown {count} times: {scan:?}"
             );
             checked += u64::from(is_stable);
         }
@@ -24,10 +24,10 @@ pub(super) fn scans_return_every_stable_key(world: &mut World) {
     world.report.add("checked: keys of scans", checked);
 }
 
-fn is_stable(world: &World, operations: &[&Operation], walk: &Walk) -> bool {
+fn is_stable(world: &World, operations: &[&Operation], scan: &Scan) -> bool {
     let majority = usize::from(world.options.replica_count) / 2 + 1;
     let is_before =
-        |it: &&&Operation| it.completed.is_some_and(|at| at < walk.begun) && it.needed >= majority;
+        |it: &&&Operation| it.completed.is_some_and(|at| at < scan.begun) && it.needed >= majority;
     let newest = operations.iter().filter(is_before).max_by_key(|it| it.written());
     let Some((write, version)) = newest.and_then(|it| Some((it, it.written()?))) else {
         return false;
@@ -35,9 +35,9 @@ fn is_stable(world: &World, operations: &[&Operation], walk: &Walk) -> bool {
     let may_remove = |it: &&Operation| {
         let is_newer = it.written().map_or_else(|| it.is_uncertain(), |its| its >= version);
         // A read-modify-write preserves the existing expiry time.
-        it.invoked < walk.ended
+        it.invoked < scan.ended
             && it.may_have_written()
-            && (it.may_expire_by(walk.ended + world.options.drift_max)
+            && (it.may_expire_by(scan.ended + world.options.drift_max)
                 || (it.kind == Kind::Delete && is_newer))
     };
     version > cleared(world)

@@ -200,7 +200,7 @@ impl World {
     }
 
     /// Treats a topology that the nodes have on disk from the start as already decided.
-    pub(crate) fn assume_agreed(&mut self, topology: Topology) {
+    pub(crate) fn assume_committed(&mut self, topology: Topology) {
         self.watch.topologies.insert(topology.epoch, topology);
     }
 

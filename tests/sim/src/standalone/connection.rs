@@ -51,7 +51,7 @@ impl Connection {
     pub(super) fn open(shared: &SharedNode) -> Self {
         let node = &mut *shared.borrow_mut();
         node.sockets.push(Socket::default());
-        node.answered_at = node.turn_count;
+        node.answered_at = node.iteration_count;
         Self { node: Rc::clone(shared), core: node.any_core(), id: node.sockets.len() as u64 - 1 }
     }
 
@@ -214,10 +214,11 @@ impl Connection {
         replies
     }
 
-    pub(super) async fn until<T>(&self, mut look: impl FnMut(&mut Node) -> Option<T>) -> T {
-        let found = poll_fn(|_| look(&mut self.node()).map_or(Poll::Pending, Poll::Ready)).await;
+    pub(super) async fn until<T>(&self, mut condition: impl FnMut(&mut Node) -> Option<T>) -> T {
+        let found =
+            poll_fn(|_| condition(&mut self.node()).map_or(Poll::Pending, Poll::Ready)).await;
         let node = &mut *self.node();
-        node.answered_at = node.turn_count;
+        node.answered_at = node.iteration_count;
         found
     }
 }

@@ -26,7 +26,7 @@ pub(super) enum Action {
     /// Found that this many of the two renamed keys exist.
     Count(i64),
     /// A scan that returned each write-once key this many times.
-    Walk(Vec<usize>),
+    Scan(Vec<usize>),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -70,13 +70,13 @@ fn serve(node: &SharedNode, client_count: usize, client: impl AsyncFn(Connection
     let connections = (0..client_count).map(|_| Connection::open(node));
     let mut clients: Vec<_> = connections.map(|it| (it.core, Box::pin(client(it)))).collect();
     while !clients.is_empty() {
-        let Some(turn) = node.borrow_mut().begin_turn() else { return };
+        let Some(active_core) = node.borrow_mut().begin_iteration() else { return };
         clients.retain_mut(|(core, client)| {
             let context = &mut Context::from_waker(Waker::noop());
             let is_running = node.borrow().cores[*core].is_some();
-            is_running && (*core != turn || client.as_mut().poll(context).is_pending())
+            is_running && (*core != active_core || client.as_mut().poll(context).is_pending())
         });
-        node.borrow_mut().end_turn(turn);
+        node.borrow_mut().end_iteration(active_core);
         properties::each_request_completes(&node.borrow());
     }
     properties::lock_without_holder_is_free(&mut node.borrow_mut());

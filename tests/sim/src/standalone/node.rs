@@ -103,7 +103,7 @@ pub(super) struct Node {
     pub(super) mailboxes: Vec<Vec<VecDeque<Envelope>>>,
     pub(super) sockets: Vec<Socket>,
     pub(super) now: Now,
-    pub(super) turn_count: u64,
+    pub(super) iteration_count: u64,
     pub(super) mail_count: u64,
     /// The iteration in which a client last received a reply.
     pub(super) answered_at: u64,
@@ -126,7 +126,7 @@ impl Node {
             mailboxes: Vec::new(),
             sockets: Vec::new(),
             now: Now::new(Instant::ZERO, WallTime::from_millis(1_700_000_000_000)),
-            turn_count: 0,
+            iteration_count: 0,
             mail_count: 0,
             answered_at: 0,
             has_faults: false,
@@ -227,10 +227,10 @@ impl Node {
     }
 
     /// Chooses a core and delivers some of its messages. Returns `None` if the machine crashes.
-    pub(super) fn begin_turn(&mut self) -> Option<usize> {
-        self.turn_count += 1;
+    pub(super) fn begin_iteration(&mut self) -> Option<usize> {
+        self.iteration_count += 1;
         self.now.at = self.now.at + PER_TICK;
-        if self.turn_count.is_multiple_of(10) {
+        if self.iteration_count.is_multiple_of(10) {
             self.now.wall = self.now.wall + PER_TICK * 10;
         }
         if self.has_faults {
@@ -272,12 +272,13 @@ impl Node {
         }
     }
 
-    pub(super) fn end_turn(&mut self, id: usize) {
+    pub(super) fn end_iteration(&mut self, id: usize) {
         let now = self.now;
         if self.options.has_expiry && self.rng.u8(..16) == 0 {
             self.core(id).collect_expired(now, 16);
         }
-        self.shared_reads[id].step(self.cores[id].as_mut().expect("the core is not running an iteration"));
+        self.shared_reads[id]
+            .step(self.cores[id].as_mut().expect("the core is not running an iteration"));
         self.core(id).run_iteration(now);
         while let Some(output) = self.core(id).poll_output() {
             match output {
@@ -318,7 +319,7 @@ impl Node {
     fn draw_fault(&mut self) -> Option<()> {
         match self.rng.u32(..20_000) {
             // Stopping a core would resolve a deadlock before it is detected.
-            0..6 if self.turn_count > self.answered_at + 500 => {}
+            0..6 if self.iteration_count > self.answered_at + 500 => {}
             0..4 if self.options.has_disks => {
                 self.report.count("crashes");
                 return None;

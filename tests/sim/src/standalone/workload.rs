@@ -83,7 +83,7 @@ pub(super) async fn read_all(client: Connection) {
     for number in 0..group_count {
         client.read(&group(number)).await;
     }
-    client.walk().await;
+    client.scan_keys().await;
 }
 
 pub(super) async fn client(client: Connection) {
@@ -97,7 +97,7 @@ pub(super) async fn client(client: Connection) {
             45..52 => client.append_watched(keys).await,
             52..57 => client.append_in_closure(&keys[client.draw(keys.len())]).await,
             57..65 => client.rename().await,
-            65..67 => client.walk().await,
+            65..67 => client.scan_keys().await,
             67..69 if options.has_disks => client.snapshot(keys).await,
             69..71 if options.has_flushes => {
                 let number = client.begin(&[], Action::Remove);
@@ -319,23 +319,23 @@ impl Connection {
     }
 
     /// Scans the write-once keys.
-    pub(super) async fn walk(&self) {
+    pub(super) async fn scan_keys(&self) {
         let number = self.begin(&[filler(0)], Action::Read(Vec::new()));
         let is_ordered = self.node().options.is_ordered;
         let budget = [10, 256][self.draw(2)];
         let keys = if is_ordered && self.draw(2) == 0 {
-            self.walk_range(budget).await
+            self.scan_range(budget).await
         } else {
-            self.walk_tokens(budget).await
+            self.scan_tokens(budget).await
         };
         let Ok(keys) = keys else { return };
         let mut counts = vec![0; self.node().options.filler_count];
         keys.iter().for_each(|key| counts[list_of(&key[FILLER.len()..])[0]] += 1);
-        self.node().history.found(number, Action::Walk(counts));
+        self.node().history.found(number, Action::Scan(counts));
     }
 
     /// Scans with `KEYS`, `SCAN` or `CLUSTERSCAN`.
-    async fn walk_tokens(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
+    async fn scan_tokens(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
         let keys_in = |reply: &Value| match reply {
             Value::Array(keys) => keys.iter().map(bytes_in).collect::<Vec<_>>(),
             other => panic!("keys come as an array: {other:?}"),
@@ -359,7 +359,7 @@ impl Connection {
     }
 
     /// Scans by prefix, in key order.
-    async fn walk_range(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
+    async fn scan_range(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
         let (mut all, mut range) = (Vec::new(), KeyRange::of_prefix(FILLER.into()));
         let shard_count = self.node().options.layout.shard_count;
         loop {
@@ -399,9 +399,11 @@ impl Connection {
         let number = self.begin(keys, Action::Read(Vec::new()));
         let latest = self.on_all_shards(Shard::pin).into_iter().max().unwrap_or_default();
         let cut = Timestamp::last_of(self.node().now.wall.max(latest.wall()));
-        let limit = self.node().turn_count + 200;
-        self.until(|node| (node.now.wall > cut.wall() || node.turn_count > limit).then_some(()))
-            .await;
+        let limit = self.node().iteration_count + 200;
+        self.until(|node| {
+            (node.now.wall > cut.wall() || node.iteration_count > limit).then_some(())
+        })
+        .await;
         self.node().cores.iter_mut().flatten().for_each(|core| core.pass(cut));
         self.node().history.end(number, Verdict::Acknowledged);
         if let Some(mut records) = self.restore(cut).await {

@@ -36,7 +36,11 @@ pub fn detections(options: Options, count: usize, kill_count: usize) -> Detectio
         let is_known =
             |it: &Simulation| it.running().all(|node| it.sees(node, killed) == Some(State::Dead));
         let known = simulation.run_until(LIMIT, is_known);
-        assert!(known.is_some(), "seed {:#x}: {id} is still alive in the view of some node", options.seed);
+        assert!(
+            known.is_some(),
+            "seed {:#x}: {id} is still alive in the view of some node",
+            options.seed
+        );
         let is_death = |it: &&Observation| matches!(it.output, SwimOutput::Changed(member) if member.id == id && member.state == State::Dead);
         let observations = simulation.take_observations();
         let times =
@@ -111,7 +115,7 @@ pub fn false_positives(options: Options, count: usize, time: Duration) -> FalseP
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Join {
     /// Time from the start until every node knows every other node.
-    pub agreed_after: Duration,
+    pub converged_after: Duration,
     /// Datagrams sent until then.
     pub datagram_count: u64,
     /// Exchanges sent until then.
@@ -133,13 +137,13 @@ pub fn join(options: Options, count: usize) -> Join {
         let node = simulation.add();
         simulation.input(node, Input::Join(&seeds));
     }
-    let agreed = simulation.run_until(LIMIT * 5, Simulation::has_converged);
+    let converged = simulation.run_until(LIMIT * 5, Simulation::has_converged);
     let stats = simulation.stats();
     let joiner = simulation.add();
     simulation.input(joiner, Input::Join(&seeds));
     let joined = simulation.run_until(LIMIT * 5, Simulation::has_converged);
     Join {
-        agreed_after: agreed.expect("all find together"),
+        converged_after: converged.expect("all find together"),
         datagram_count: stats.datagram_out_count,
         exchange_count: stats.exchange_out_count,
         late_join_after: joined.expect("all nodes know the joining node"),

@@ -141,8 +141,8 @@ impl Simulation {
             let node = simulation.add();
             simulation.input(node, Input::Join(&[Self::address(0)]));
         }
-        let agreed = simulation.run_until(Duration::from_secs(120), Self::has_converged);
-        assert!(agreed.is_some(), "{count} nodes find together");
+        let converged = simulation.run_until(Duration::from_secs(120), Self::has_converged);
+        assert!(converged.is_some(), "{count} nodes find together");
         simulation
     }
 

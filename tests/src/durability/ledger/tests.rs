@@ -163,20 +163,20 @@ fn replies_are_checked() {
 fn value_expires_on_time() {
     // Sent at 1.0 s, acknowledged at 1.1 s: expires between 2.0 and 2.1 s.
     let dying = WriteOp::Set { filler_len: 10, ttl: Some(at(1_000)) };
-    let look = |asked: Span, found: Option<Vec<u8>>| {
+    let check_read = |asked: Span, found: Option<Vec<u8>>| {
         written(&[(0, SET), (0, dying)], 2).verify(&[found, None, None], asked)
     };
     let early = span(1_300, 1_400);
-    assert!(look(early, value(2)).is_ok());
-    assert!(look(early, None).is_err(), "too early");
+    assert!(check_read(early, value(2)).is_ok());
+    assert!(check_read(early, None).is_err(), "too early");
     let around = span(1_990, 2_050);
-    assert!(look(around, value(2)).is_ok());
-    assert!(look(around, None).is_ok());
+    assert!(check_read(around, value(2)).is_ok());
+    assert!(check_read(around, None).is_ok());
     let late = span(2_400, 2_500);
-    assert!(look(late, value(2)).is_err(), "it was to be dead");
-    assert!(look(late, value(1)).is_err(), "what it replaced stays replaced");
+    assert!(check_read(late, value(2)).is_err(), "it was to be dead");
+    assert!(check_read(late, value(1)).is_err(), "what it replaced stays replaced");
     let expected = Verified { key_count: 3, counted_max: 1, ..Verified::default() };
-    assert_eq!(look(late, None), Ok(expected), "it may be there, not yet collected");
+    assert_eq!(check_read(late, None), Ok(expected), "it may be there, not yet collected");
 }
 
 /// A key that was deleted after it expired may not have been collected yet.

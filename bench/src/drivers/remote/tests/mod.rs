@@ -283,8 +283,8 @@ fn open_loop_reports_no_impossible_rate() {
     });
     let measurement =
         responder.target("-c 1 --rate 1000 --duration 300ms --warmup 100ms").measure().unwrap();
-    let figures = crate::report::RunMetrics::new(&measurement);
-    assert!(figures.rate.unwrap() <= 505.0, "{:?}", figures.rate);
+    let metrics = crate::report::RunMetrics::new(&measurement);
+    assert!(metrics.rate.unwrap() <= 505.0, "{:?}", metrics.rate);
 }
 
 #[test]

@@ -119,7 +119,7 @@ impl Frame {
         let lines = plot.marks.iter().filter_map(|mark| {
             Some((left + x.place(mark.at)? * (right - left), mark.label.as_str()))
         });
-        let label_layout = marks::placed(lines.collect(), width, LETTER_WIDTH);
+        let label_layout = marks::lay_out_labels(lines.collect(), width, LETTER_WIDTH);
         let top = TOP_MARGIN + label_layout.row_count as f64 * MARK_ROW_HEIGHT;
         Some(Self { left, right, top, bottom: top + PLOT_HEIGHT, x, y, y_ticks, label_layout })
     }

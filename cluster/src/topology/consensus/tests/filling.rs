@@ -92,7 +92,7 @@ fn epochs_of_filling(net: &mut Net) -> u64 {
 }
 
 #[test]
-fn fills_of_many_members_are_agreed_together() {
+fn backfills_of_many_members_commit_together() {
     let mut net = Net::of(9);
     // The first member holds all data so far, and each slot migrates one step at a time.
     let epoch_count = epochs_of_filling(&mut net);

@@ -423,8 +423,10 @@ fn nonmember_redirects_joining_node_to_members() {
 #[test]
 fn exhausted_ballot_is_malformed() {
     let base = crate::topology::tests::topology(2, 3);
-    let room = Ballot { timestamp: Ballot::TIMESTAMP_MAX, proposer: 9 };
-    for (ballot, is_valid) in [(room, true), (Ballot { timestamp: u64::MAX, proposer: 0 }, false)] {
+    let highest_valid = Ballot { timestamp: Ballot::TIMESTAMP_MAX, proposer: 9 };
+    for (ballot, is_valid) in
+        [(highest_valid, true), (Ballot { timestamp: u64::MAX, proposer: 0 }, false)]
+    {
         assert_eq!(Request::decode(&prepare(&base, ballot).encode()).is_ok(), is_valid);
         assert_eq!(Response::decode(&Response::Nack(ballot).encode()).is_ok(), is_valid);
     }
@@ -437,7 +439,7 @@ fn exhausted_ballot_is_malformed() {
     // Once the maximum ballot has been used, a node reports that no change can be chosen.
     let mut consensus = Consensus::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
     outputs(&mut consensus);
-    let (wall, refused) = (WallTime::EPOCH, Response::Nack(room));
+    let (wall, refused) = (WallTime::EPOCH, Response::Nack(highest_valid));
     consensus.handle(Instant::ZERO, wall, Input::Response(member(2).address, refused));
     consensus.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Clear(1, 1)));
     let done = ConsensusOutput::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
@@ -564,7 +566,7 @@ fn repeated_report_is_queued_once() {
     consensus.on_data_loss_suspected(now, 77);
     assert!(consensus.must_join());
     net.run(Duration::from_secs(1));
-    assert_eq!(net.node(1).current().unwrap().behind, [2]);
+    assert_eq!(net.node(1).current().unwrap().recovering, [2]);
     assert!(!net.node(2).must_join());
     let round = net.node(2).current().unwrap().collection.round;
     net.cut.push(second);
@@ -577,7 +579,7 @@ fn repeated_report_is_queued_once() {
     assert_eq!(wanted(net.node(2)), [&Change::Recovered(id, 77)]);
     net.cut.clear();
     net.run(Duration::from_secs(3));
-    assert_eq!(net.node(1).current().unwrap().behind, [0; 0]);
+    assert_eq!(net.node(1).current().unwrap().recovering, [0; 0]);
     assert_eq!(wanted(net.node(2)), [&Change::Nothing; 0]);
 
     let round = net.node(2).current().unwrap().collection.round;

@@ -160,7 +160,7 @@ fn proposer_backs_off_until_value_is_chosen() {
         outputs(consensus).iter().any(is_ask)
     };
     let wall = WallTime::EPOCH;
-    for is_told in [false, true] {
+    for is_notified in [false, true] {
         let (mut consensus, base) = second_of_two();
         let mut now = Instant::ZERO;
         consensus.handle(now, wall, Input::Request(ReplyTo(2), prepare(&base, EARLY)));
@@ -171,7 +171,7 @@ fn proposer_backs_off_until_value_is_chosen() {
         );
         consensus.handle(now, wall, Input::ChangeRequest(Tag(1), Change::Replicas(1, 0)));
         assert!(!is_begun(&mut consensus));
-        if is_told {
+        if is_notified {
             let (_, next) = after(&base, &REMOVAL).unwrap().unwrap();
             let update = TopologyUpdate::Snapshot(Box::new(next));
             consensus.handle(now, wall, Input::Request(ReplyTo(3), Request::Learn(update)));
@@ -181,7 +181,7 @@ fn proposer_backs_off_until_value_is_chosen() {
             consensus.handle(now, wall, Input::Timeout);
         }
         let waited = now.saturating_since(Instant::ZERO);
-        let expected = if is_told {
+        let expected = if is_notified {
             Duration::ZERO..=Duration::ZERO
         } else {
             PROPOSER_BACKOFF..=PROPOSER_BACKOFF * 2

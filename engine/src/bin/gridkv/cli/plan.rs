@@ -276,7 +276,7 @@ mod tests {
         let clients = Some("127.0.0.1:7379".parse().unwrap());
         let back = Change::Join(Member { clients, ..planned.members[7].clone() });
         let after = planned.after(&back).unwrap().unwrap();
-        assert_eq!((after.moving_count(), after.behind.len()), (0, 0));
+        assert_eq!((after.moving_count(), after.recovering.len()), (0, 0));
     }
 
     #[test]

@@ -31,7 +31,8 @@ pub(super) fn command() -> Command {
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
-    let taken = if matches.get_flag("cluster") { ask_all(matches) } else { ask(matches) };
+    let taken =
+        if matches.get_flag("cluster") { snapshot_all_members(matches) } else { ask(matches) };
     match taken {
         Ok(path) => {
             say(&path);
@@ -43,7 +44,7 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
 
 /// Takes a cluster-wide snapshot. Returns one line per member, with its name and snapshot
 /// directory.
-fn ask_all(matches: &ArgMatches) -> Result<String, String> {
+fn snapshot_all_members(matches: &ArgMatches) -> Result<String, String> {
     let name = matches.get_one::<String>("name").ok_or("a cluster snapshot requires a name")?;
     let taken = admin::ask(&admin_address(matches)?, "POST", &format!("/snapshot?name={name}"))?;
     Ok(taken.trim_end().to_owned())

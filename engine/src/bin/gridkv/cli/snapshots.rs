@@ -42,8 +42,8 @@ fn state(store: &dyn Store, parts: &[UploadedPart]) -> String {
         .as_ref()
         .map(|receipt| receipt.missing_members(&parts[0].id, parts))
     {
-        Ok(lacking) if lacking.is_empty() => "complete".to_owned(),
-        Ok(lacking) => format!("missing {}", lacking.join(", ")),
+        Ok(missing) if missing.is_empty() => "complete".to_owned(),
+        Ok(missing) => format!("missing {}", missing.join(", ")),
         Err(why) => why.clone(),
     }
 }

@@ -65,8 +65,8 @@ pub(super) struct Sources {
 
 impl Sources {
     /// Opens the snapshots selected by the flags; there is at least one. Fetched files go into a
-    /// sibling directory of `beside`.
-    pub(super) fn open(matches: &ArgMatches, beside: &Path) -> Result<Self, String> {
+    /// sibling directory of `sibling`.
+    pub(super) fn open(matches: &ArgMatches, sibling: &Path) -> Result<Self, String> {
         let from: Vec<&String> = matches.get_many("from").into_iter().flatten().collect();
         let sources = match (store(matches)?, &from[..]) {
             (_, []) => return Err("specify --from, or --at with --plan".to_owned()),
@@ -76,7 +76,7 @@ impl Sources {
             }
             (Some(store), [name]) => {
                 let parts = choose(&*store, name)?;
-                Self::of_store(store, parts, beside)?
+                Self::of_store(store, parts, sibling)?
             }
             (Some(_), _) => {
                 return Err(
@@ -99,9 +99,9 @@ impl Sources {
     pub(super) fn of_store(
         store: Box<dyn Store>,
         parts: Vec<UploadedPart>,
-        beside: &Path,
+        sibling: &Path,
     ) -> Result<Self, String> {
-        let scratch = Scratch::make(store, beside)?;
+        let scratch = Scratch::make(store, sibling)?;
         let all = parts.into_iter().map(|part| scratch.open(part)).collect::<Result<_, _>>()?;
         Ok(Self { all, scratch: Some(scratch) })
     }
@@ -204,8 +204,8 @@ struct Scratch {
 }
 
 impl Scratch {
-    fn make(store: Box<dyn Store>, beside: &Path) -> Result<Self, String> {
-        let path = temporary(beside, "fetching")?;
+    fn make(store: Box<dyn Store>, sibling: &Path) -> Result<Self, String> {
+        let path = temporary(sibling, "fetching")?;
         let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
         made.map_err(unwritable(&path))?;
         // Leave most of the disk for the restored directory.
@@ -252,14 +252,14 @@ impl Drop for Scratch {
     }
 }
 
-/// Returns an unused sibling path of `beside` with the given extension.
-pub(super) fn temporary(beside: &Path, extension: &str) -> Result<PathBuf, String> {
-    let name = beside
+/// Returns an unused sibling path of `sibling` with the given extension.
+pub(super) fn temporary(sibling: &Path, extension: &str) -> Result<PathBuf, String> {
+    let name = sibling
         .file_name()
-        .ok_or_else(|| format!("{} is not a valid file name", beside.display()))?;
+        .ok_or_else(|| format!("{} is not a valid file name", sibling.display()))?;
     let mut name = name.to_owned();
     name.push(format!(".{extension}"));
-    let path = beside.with_file_name(name);
+    let path = sibling.with_file_name(name);
     if path.exists() {
         let path = path.display();
         return Err(format!("{path} is left over from an interrupted restore; remove it"));

@@ -198,10 +198,10 @@ fn write_changes(out: &mut String, status: &Value) {
             );
         }
     }
-    if let Some(lacking) = status["lacking"].as_u64().filter(|lacking| *lacking > 0) {
+    if let Some(range_count) = status["lacking"].as_u64().filter(|range_count| *range_count > 0) {
         let _ = writeln!(
             out,
-            "\n{lacking} ranges of this node's replicas may be missing writes and are being recovered"
+            "\n{range_count} ranges of this node's replicas may be missing writes and are being recovered"
         );
     }
 }

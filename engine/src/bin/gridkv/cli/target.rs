@@ -26,9 +26,9 @@ pub(super) struct Target {
     stream: Box<dyn Wire>,
     /// The node's maximum value size, or `usize::MAX` if unknown.
     pub(super) value_bytes_max: usize,
-    /// The encoded outstanding requests. `due` records the offset at which each one ends.
+    /// The encoded outstanding requests. `outstanding` records the offset at which each one ends.
     requests: Vec<u8>,
-    due: Vec<Outstanding>,
+    outstanding: Vec<Outstanding>,
     replies: Vec<u8>,
     refused: Vec<Refused>,
     /// Number of keys that the node has written.
@@ -57,7 +57,7 @@ impl Target {
             stream: open(address)?,
             value_bytes_max: usize::MAX,
             requests: Vec::new(),
-            due: Vec::new(),
+            outstanding: Vec::new(),
             replies: Vec::new(),
             refused: Vec::new(),
             written_count: 0,
@@ -111,48 +111,48 @@ impl Target {
     }
 
     fn send(&mut self, words: &[&[u8]], key: &[u8]) -> Result<(), String> {
-        let is_long = words.iter().map(|word| word.len()).sum::<usize>() >= LARGE_REQUEST_BYTES;
-        if is_long {
-            self.settle()?;
+        let is_large = words.iter().map(|word| word.len()).sum::<usize>() >= LARGE_REQUEST_BYTES;
+        if is_large {
+            self.flush_batch()?;
         }
         encode_command(&mut self.requests, words);
-        self.due.push(Outstanding { end: self.requests.len(), key: key.to_vec() });
-        if is_long {
-            return self.settle_long();
+        self.outstanding.push(Outstanding { end: self.requests.len(), key: key.to_vec() });
+        if is_large {
+            return self.flush_large();
         }
-        if self.due.len() >= BATCH_COUNT || self.requests.len() >= BATCH_BYTES {
-            self.settle()?;
+        if self.outstanding.len() >= BATCH_COUNT || self.requests.len() >= BATCH_BYTES {
+            self.flush_batch()?;
         }
         Ok(())
     }
 
     /// Sends one large value. If the node closes the connection because of its size, the key is
     /// skipped.
-    fn settle_long(&mut self) -> Result<(), String> {
-        let key = self.due[0].key.clone();
-        let Err(problem) = self.settle() else { return Ok(()) };
-        let is_for_length =
+    fn flush_large(&mut self) -> Result<(), String> {
+        let key = self.outstanding[0].key.clone();
+        let Err(problem) = self.flush_batch() else { return Ok(()) };
+        let is_size_error =
             problem.contains("invalid bulk length") || problem.contains("max_value");
-        if !is_for_length && !self.replies.is_empty() {
+        if !is_size_error && !self.replies.is_empty() {
             return Err(problem);
         }
         // The error reply may have been lost with the connection. If a reconnect succeeds, the node
         // is up and the size is taken to be the cause.
         self.stream = open(&self.address).map_err(|_| problem)?;
         self.requests.clear();
-        self.due.clear();
+        self.outstanding.clear();
         self.replies.clear();
         self.refused.push(Refused { key, reason: TOO_LARGE.to_owned() });
         Ok(())
     }
 
     /// Sends the remaining requests and reads all replies.
-    pub(super) fn settle(&mut self) -> Result<(), String> {
-        let begun_at = Instant::now();
-        while !self.due.is_empty() {
+    pub(super) fn flush_batch(&mut self) -> Result<(), String> {
+        let started_at = Instant::now();
+        while !self.outstanding.is_empty() {
             self.write()?;
-            let (mut requests, mut due, mut start) = (Vec::new(), Vec::new(), 0);
-            for mut it in std::mem::take(&mut self.due) {
+            let (mut requests, mut outstanding, mut start) = (Vec::new(), Vec::new(), 0);
+            for mut it in std::mem::take(&mut self.outstanding) {
                 let range = start..it.end;
                 start = it.end;
                 let reply = self.reply()?;
@@ -162,10 +162,10 @@ impl Target {
                 };
                 let text = String::from_utf8_lossy(&text).into_owned();
                 let is_transient = TRANSIENT_ERRORS.iter().any(|code| text.starts_with(code));
-                if is_transient && begun_at.elapsed() < TIMEOUT {
+                if is_transient && started_at.elapsed() < TIMEOUT {
                     requests.extend_from_slice(&self.requests[range]);
                     it.end = requests.len();
-                    due.push(it);
+                    outstanding.push(it);
                 } else if text.contains("(max_value)") {
                     self.refused.push(Refused { key: it.key, reason: TOO_LARGE.to_owned() });
                 } else {
@@ -173,8 +173,8 @@ impl Target {
                     return Err(format!("{} rejected {name}: {text}", self.address));
                 }
             }
-            (self.requests, self.due) = (requests, due);
-            if !self.due.is_empty() {
+            (self.requests, self.outstanding) = (requests, outstanding);
+            if !self.outstanding.is_empty() {
                 std::thread::sleep(RETRY_INTERVAL);
             }
         }

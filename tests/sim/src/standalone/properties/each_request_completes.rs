@@ -3,13 +3,13 @@
 use crate::standalone::node::Node;
 
 /// Ten simulated seconds.
-const TURN_COUNT_MAX: u64 = 100_000;
+const ITERATION_COUNT_MAX: u64 = 100_000;
 
 pub(in crate::standalone) fn each_request_completes(node: &Node) {
     let queues =
         || node.cores.iter().flatten().map(|core| core.queue_lengths()).collect::<Vec<_>>();
     assert!(
-        node.turn_count < node.answered_at + TURN_COUNT_MAX,
+        node.iteration_count < node.answered_at + ITERATION_COUNT_MAX,
         "a request never ends: {:?}",
         queues()
     );

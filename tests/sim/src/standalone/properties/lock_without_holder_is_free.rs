@@ -3,10 +3,10 @@
 
 use crate::standalone::node::Node;
 
-const TURN_COUNT_MAX: u64 = 100_000;
+const ITERATION_COUNT_MAX: u64 = 100_000;
 
 pub(in crate::standalone) fn lock_without_holder_is_free(node: &mut Node) {
-    for _ in 0..TURN_COUNT_MAX {
+    for _ in 0..ITERATION_COUNT_MAX {
         let is_delivered = node.mailboxes.iter().flatten().all(|mailboxes| mailboxes.is_empty());
         if is_delivered
             && node
@@ -17,8 +17,8 @@ pub(in crate::standalone) fn lock_without_holder_is_free(node: &mut Node) {
         {
             return;
         }
-        let Some(core) = node.begin_turn() else { return };
-        node.end_turn(core);
+        let Some(core) = node.begin_iteration() else { return };
+        node.end_iteration(core);
     }
     panic!("a lock or a request has outlasted all clients");
 }

@@ -2,10 +2,10 @@
 
 use crate::standalone::history::{Action, Entry, History};
 
-pub(super) fn check(history: &History, walk: &Entry) -> bool {
-    let Action::Walk(counts) = &walk.action else { return false };
-    let may_be_gone = history.evicts || history.removals(&walk.keys[0], walk).next().is_some();
+pub(super) fn check(history: &History, scan: &Entry) -> bool {
+    let Action::Scan(counts) = &scan.action else { return false };
+    let may_be_gone = history.evicts || history.removals(&scan.keys[0], scan).next().is_some();
     let is_right = |count: &usize| *count == 1 || (*count == 0 && may_be_gone);
-    assert!(counts.iter().all(is_right), "a scan misses or repeats a key: {walk:?}");
+    assert!(counts.iter().all(is_right), "a scan misses or repeats a key: {scan:?}");
     !may_be_gone
 }

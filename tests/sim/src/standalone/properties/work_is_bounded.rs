@@ -19,7 +19,7 @@ fn costs(node: &Node) -> [u64; 4] {
     [
         node.disks.iter().map(|disk| disk.counts().read_count).sum(),
         lookups,
-        node.turn_count,
+        node.iteration_count,
         node.mail_count,
     ]
 }
@@ -41,7 +41,7 @@ pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
             "MGET" => {
                 client.atomic(&format!("MGET {}", keys().collect::<Vec<_>>().join(" ")), None).await
             }
-            _ => return client.walk().await,
+            _ => return client.scan_keys().await,
         };
         let values = (0..options.filler_count).map(|it| Value::Bulk(filler_value(it).into()));
         assert!(reply == Some(Value::Array(values.collect())), "{kind} finds other values");
@@ -49,11 +49,11 @@ pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
     let node = &mut *node.borrow_mut();
     let (key_count, core_count) = (options.filler_count as u64, options.layout.core_count as u64);
     // Reading records sequentially would take several iterations each and exceed this bound.
-    let turn_count = if kind == "scan" { 400 + 4 * key_count } else { 200 + key_count };
+    let iteration_count = if kind == "scan" { 400 + 4 * key_count } else { 200 + key_count };
     let bounds = [
         ("reads", 30 + 2 * key_count),
         ("lookups", 3 * key_count),
-        ("iterations", core_count * turn_count),
+        ("iterations", core_count * iteration_count),
         ("batches", 3 * core_count),
     ];
     for (((what, bound), before), after) in bounds.into_iter().zip(before).zip(costs(node)) {

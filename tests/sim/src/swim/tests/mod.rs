@@ -321,7 +321,7 @@ fn later_duplicate_identity_gets_the_conflict() {
 #[test]
 fn two_hundred_nodes_converge_quickly() {
     let joined = join(Options::lan(26), 200);
-    assert!(joined.agreed_after < SECOND * 20, "{joined:?}");
+    assert!(joined.converged_after < SECOND * 20, "{joined:?}");
 }
 
 /// With 10% datagram loss, no node is declared dead.
@@ -355,6 +355,6 @@ fn same_seed_produces_the_same_events() {
 #[test]
 fn mass_start_converges_in_seconds() {
     let joined = join(Options::lan(25), 150);
-    assert!(joined.agreed_after < SECOND * 4, "{joined:?}");
+    assert!(joined.converged_after < SECOND * 4, "{joined:?}");
     assert!(joined.late_join_after < SECOND * 2, "{joined:?}");
 }

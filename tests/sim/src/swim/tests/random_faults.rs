@@ -106,8 +106,8 @@ fn check_recovery_from_faults(seed: u64) {
     }
     trouble.end();
     let simulation = &mut trouble.simulation;
-    let agreed = simulation.run_until(SECOND * 120, Simulation::has_converged);
-    assert!(agreed.is_some(), "seed {seed}: no convergence after the faults stopped");
+    let converged = simulation.run_until(SECOND * 120, Simulation::has_converged);
+    assert!(converged.is_some(), "seed {seed}: no convergence after the faults stopped");
     simulation.run_for(SECOND * 20);
     simulation.take_observations();
     let before = simulation.stats();

@@ -166,7 +166,7 @@ impl Import {
             }
         })?;
         recovered.into_keys().try_for_each(|key| self.write(key))?;
-        self.target.settle()?;
+        self.target.flush_batch()?;
         for Refused { key, reason } in self.target.take_refused() {
             self.skip_key(&key, "too large", &reason);
         }
