@@ -55,7 +55,11 @@ fn channels_patterns_and_shard_channels_are_separate() {
     let expected =
         ["message news 1", "pmessage n* news 1", "smessage news 2", "pmessage n* nothing 4"];
     assert_eq!([(); 4].map(|()| subscriber.heard()), expected);
-    assert!(client.ask_error(&format!("PUBLISH {} x", "c".repeat(70_000))).contains("at most"));
+    assert!(
+        client
+            .ask_error(&format!("PUBLISH {} x", "c".repeat(70_000)))
+            .contains("exceeds the limit")
+    );
     assert_eq!(client.say("CLIENT KILL TYPE pubsub"), "1");
     node.stop();
 }

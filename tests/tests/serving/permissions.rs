@@ -264,7 +264,7 @@ fn read_only_scripts_write_nothing() {
 
 #[test]
 fn client_kill_selects_by_user() {
-    let node = Node::open(gridkv_tests::node::builder(gridkv_tests::node::SHAPES[1]));
+    let node = Node::open(builder(SHAPES[1]));
     let (mut admin, mut plain, mut alice) = (node.connect(), node.connect(), node.connect());
     admin.ask("ACL SETUSER alice on nopass +@all");
     alice.ask("AUTH alice any");

@@ -5,13 +5,14 @@ use super::{none, root};
 const PAGE: &str = "engine/docs/GUARANTEES.md";
 
 /// Returns the files that may contain the test with this module path and name.
-fn files_of(place: &str, name: &str) -> [String; 3] {
+fn files_of(place: &str, name: &str) -> [String; 4] {
     let path = place.replace("::", "/");
     let (package, file) = path.split_once('/').unwrap_or((&path, "lib"));
     let package = if package == "sim" { "tests/sim" } else { package };
     [
         format!("tests/tests/{path}.rs"),
         format!("{package}/src/{file}.rs"),
+        format!("{package}/src/{file}/mod.rs"),
         // Each simulator property has its own file.
         format!("{package}/src/{file}/{name}.rs"),
     ]

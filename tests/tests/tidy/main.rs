@@ -147,7 +147,10 @@ fn every_file_has_module_documentation() {
     let mut bare = Vec::new();
     for (name, text) in sources() {
         // The parent module describes its tests.
-        if !text.starts_with("//!") && !name.ends_with("/tests.rs") {
+        if !text.starts_with("//!")
+            && !name.ends_with("/tests.rs")
+            && !name.ends_with("/tests/mod.rs")
+        {
             bare.push(name);
         }
     }
