@@ -19,8 +19,8 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// A reading of a [hybrid logical clock](crate::hlc): 48 bits of wall time in milliseconds, and 16 bits
-/// that hold the fraction of the millisecond and serve as the logical counter.
+/// A reading of a [hybrid logical clock](crate::hlc): 48 bits of wall time in milliseconds, and 16
+/// bits that hold the fraction of the millisecond and serve as the logical counter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(pub u64);
 

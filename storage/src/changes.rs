@@ -22,10 +22,12 @@ const CLEARED: u8 = 1;
 /// The writing end of the change log, owned by the store.
 pub struct ChangeLog {
     log: SyncLog,
+    // Scratch buffer in which an entry is encoded.
     entry: AlignedVec,
     /// Groups of entries that are not visible yet. Each pair holds the WAL position that must
     /// become durable and the sequence number below which entries are then visible.
     pending: VecDeque<(LogPosition, Sequence)>,
+    // Entries with sequence numbers below this value are visible to followers.
     visible: Arc<AtomicU64>,
 }
 

@@ -73,7 +73,7 @@ impl Sketch {
         // Allocate one extra block, so that the others can start at a cache line boundary.
         let words = vec![0; (block_count + 1) * WORDS_PER_BLOCK].into_boxed_slice();
         let start = words.as_ptr().align_offset(CACHE_LINE_BYTES);
-        assert!(start < WORDS_PER_BLOCK, "a line begins within the first block");
+        assert!(start < WORDS_PER_BLOCK, "a cache line boundary lies within the first block");
         let period = block_count as u64 * KEYS_PER_BLOCK * USES_PER_KEY;
         Self { words, start, block_count, period, due: 0, word_next: 0 }
     }
@@ -149,6 +149,7 @@ impl Sketch {
         self.age();
     }
 
+    /// Halves the words that are due after one access.
     fn age(&mut self) {
         self.due += self.word_count() as u64;
         while self.due >= self.period {

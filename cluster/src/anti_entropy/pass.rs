@@ -33,6 +33,7 @@ pub const VERSION_COUNT_MAX: usize = 64;
 /// both nodes per range.
 pub const NEWER_COUNT_MAX: usize = 2_048;
 
+// The state of a pass, which determines the caller's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PassProgress {
     /// The next request can be sent.
@@ -54,16 +55,20 @@ struct Todo {
     differs: bool,
 }
 
+/// One comparison of a section with one peer.
 #[derive(Debug)]
 pub(super) struct Pass {
     pub(super) peer: NodeId,
     /// The peer's shard count. Each request must stay within one of its shards.
     shard_count: u16,
+    /// Epoch in which the section's replica set last changed.
     pub(super) since: u64,
     whole: Stretch,
+    // Only records newer than this are compared. It is zero once all records are compared.
     newer_than: Timestamp,
     /// Stack of ranges to compare.
     todo: Vec<Todo>,
+    // The range of the outstanding request.
     asked: Option<Todo>,
     /// Number of merges in flight.
     merging: usize,

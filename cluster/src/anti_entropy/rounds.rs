@@ -41,6 +41,7 @@ pub struct Garbage {
     pub is_urgent: bool,
 }
 
+/// This core's state in the current garbage collection round.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Round {
     number: u64,

@@ -19,16 +19,17 @@ use super::{Edit, Field, Fields, millis_of, time_of};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Archive, Mutation, ValueType};
 
-/// Hashes up to this size always travel whole: the rest of a message costs as much.
+/// Hashes up to this size are always sent in full, because the rest of a message costs as much.
 const SMALL_BYTES_MAX: usize = 4 << 10;
 
-/// The value of a record, if it is a hash that is worth a delta.
+/// Returns the value of a record if it is a hash large enough to benefit from a delta.
 #[must_use]
 pub fn large_hash<'a>(record: &Mutation<'a>) -> Option<&'a [u8]> {
     record.value.filter(|it| record.value_type == ValueType::Hash && it.len() > SMALL_BYTES_MAX)
 }
 
-/// The delta from one record to another; `None` unless both are large hashes and it saves half of the bytes.
+/// Encodes the delta from `base` to `new`. Returns `None` unless both are large hashes and the
+/// delta is at most half the size of the new value.
 #[must_use]
 pub fn between(base: &Mutation<'_>, new: &Mutation<'_>) -> Option<Archive> {
     let (old, value) = (Fields::of(large_hash(base)?), large_hash(new)?);
@@ -57,7 +58,8 @@ pub fn between(base: &Mutation<'_>, new: &Mutation<'_>) -> Option<Archive> {
     is_short.then(|| Rc::new(mutation::encode(&Mutation { value: Some(&delta), ..*new })))
 }
 
-/// The new value; `None` when `delta` is not one from this record.
+/// Applies a delta and returns the new value. Returns `None` if the delta was not computed from
+/// `base` or the result fails its checksum.
 #[must_use]
 pub fn apply(base: &Mutation<'_>, delta: &[u8]) -> Option<Vec<u8>> {
     let (timestamp, rest) = delta.split_first_chunk()?;

@@ -56,6 +56,7 @@ struct Plan<'a> {
 }
 
 impl<'a> Plan<'a> {
+    /// Appends a run of old fields unchanged.
     fn keep(&mut self, old: &Fields<'a>, indexes: Range<usize>) {
         if indexes.is_empty() {
             return;
@@ -71,6 +72,7 @@ impl<'a> Plan<'a> {
         self.pieces.push(Piece::Kept(indexes, entries));
     }
 
+    /// Like `keep`, but drops the fields that have expired by `now`.
     fn keep_live(&mut self, old: &Fields<'a>, mut indexes: Range<usize>, now: Option<WallTime>) {
         if let Some(now) = now.filter(|now| old.has_expired(*now)) {
             for index in indexes.clone().filter(|index| old.millis(*index) <= now.as_millis()) {
@@ -94,6 +96,7 @@ impl<'a> Plan<'a> {
         }
     }
 
+    /// Writes the flags, the field count and the end offsets.
     fn write_index(&self, old: &Fields<'_>, out: &mut Vec<u8>) {
         let is_wide = needs_width(self.entry_bytes);
         let times = if self.first_expiry.is_some() { HAS_EXPIRIES } else { 0 };
@@ -121,6 +124,7 @@ impl<'a> Plan<'a> {
         }
     }
 
+    /// Writes the expiries, unless no field has one.
     fn write_times(&self, old: &Fields<'_>, key_expiry: Option<WallTime>, out: &mut Vec<u8>) {
         let Some(first) = self.first_expiry else { return };
         out.extend([millis_of(key_expiry), first].map(u64::to_le_bytes).as_flattened());

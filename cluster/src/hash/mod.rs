@@ -36,8 +36,11 @@ use std::ops::Range;
 pub use self::edit::{Edit, Splice};
 use crate::time::WallTime;
 
+/// Flag: the count and the end offsets take 4 bytes instead of 2.
 const IS_WIDE: u8 = 1;
+/// Flag: the value stores expiries.
 const HAS_EXPIRIES: u8 = 2;
+/// The stored expiry of a field that does not expire.
 const NEVER: u64 = u64::MAX;
 /// Number of times before the per-field expiries: the key's expiry and the earliest field expiry.
 const LEADING_TIME_COUNT: usize = 2;

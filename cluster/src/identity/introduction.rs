@@ -66,6 +66,7 @@ pub struct Hello {
     pub cluster_id: u64,
 }
 
+/// The message type, which is the first byte of each message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum Kind {
@@ -82,6 +83,7 @@ pub(super) enum DecodeError {
     Version(u16),
 }
 
+/// The first message that each end of a handshake sends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Introduction {
     pub(super) kind: Kind,

@@ -85,7 +85,7 @@ impl Member {
         before != Some(node.address)
     }
 
-    /// Forgets the address of a node unless it is a member.
+    /// Removes the address of a node unless it is a member.
     pub(super) fn forget_address(&mut self, id: MemberId) {
         if self.committed.as_ref().is_none_or(|committed| committed.member(id).is_none()) {
             self.addresses.processes.remove(&id);
@@ -128,8 +128,8 @@ impl Member {
         self.new_members = Some(self.others());
     }
 
-    /// Returns all addresses where other nodes may be: the members' committed and current addresses,
-    /// and the seeds.
+    /// Returns all addresses where other nodes may be: the members' committed and current
+    /// addresses, and the seeds.
     pub(super) fn others(&self) -> Vec<SocketAddr> {
         let own = self.consensus.own();
         let present = self.state.as_ref().map(|state| &state.topology);
@@ -142,6 +142,8 @@ impl Member {
         others
     }
 
+    /// Returns the committed topology with current addresses, and reports the changed addresses to
+    /// consensus.
     fn present_topology(&mut self) -> Option<Arc<Topology>> {
         let others = self.addresses.processes.iter().map(|(id, (_, address))| (*id, *address));
         let Some(committed) = &self.committed else {

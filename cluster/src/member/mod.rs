@@ -4,7 +4,7 @@
 //! ```text
 //!   datagrams, exchanges ---> Swim -------- a newer epoch ------+
 //!                              ^                                v
-//!                              +--- epoch, addresses ---- Consensus <--- requests, replies, change requests
+//!                              +--- epoch, addresses ---- Consensus <--- requests, replies
 //!                              |                                |
 //!                              +------------> ClusterState <----+
 //! ```
@@ -19,8 +19,8 @@
 //! counts only for its sender.
 //!
 //! The node keeps serving clients while state is written to disk. Outputs that depend on the write
-//! are held until it completes ([`Input::Persisted`]). Datagrams and exchanges are not held, because
-//! they promise nothing.
+//! are held until it completes ([`Input::Persisted`]). Datagrams and exchanges are not held,
+//! because they promise nothing.
 
 mod addresses;
 #[cfg(test)]
@@ -140,8 +140,8 @@ const HELD_COUNT_MAX: usize = 1_024;
 /// An action for the driver. Actions must be executed in order.
 #[derive(Clone, Debug)]
 pub enum MemberOutput {
-    /// Durably replace the persisted state with these bytes, then send [`Input::Persisted`]. Outputs
-    /// that depend on them are held until then.
+    /// Durably replace the persisted state with these bytes, then send [`Input::Persisted`].
+    /// Outputs that depend on them are held until then.
     Persist(Vec<u8>),
     /// Send a datagram.
     Datagram {

@@ -34,6 +34,7 @@ pub struct Missed {
     pub lost_count: u64,
 }
 
+/// The catch-up progress of one peer.
 #[derive(Clone, Copy, Debug)]
 struct PeerCatchUp {
     from: Option<u64>,
@@ -42,6 +43,7 @@ struct PeerCatchUp {
     lost_count: u64,
 }
 
+/// A batch of sync log entries that is being read or sent.
 #[derive(Clone, Copy, Debug)]
 struct Batch {
     next: u64,

@@ -1,11 +1,11 @@
 //! Read leases: the first replica of a key serves linearizable reads locally.
 //!
 //! ```text
-//!   holder    read sent at S ---.             .--> a majority has version V: until S + 0.8 T, a read that
-//!                                \           /     finds V in the local replica needs no message
-//!   replica                       arrives at R     until R + T, its replies for the slot name the holder
+//!   holder    read sent at S --.       .--> a majority has version V: until S + 0.8 T, a
+//!                               \     /     read that finds V locally needs no message
+//!   replica                   arrives at R  until R + T, its replies for the slot name the holder
 //!
-//!   any coordinator    counts such a reply only after the holder has replied or the lease has expired
+//!   any coordinator counts such a reply only after the holder has replied or the lease has expired
 //! ```
 //!
 //! T is the allowed clock drift. Leases are from Gray and Cheriton, 1989. Writers wait for the

@@ -148,9 +148,13 @@ pub(super) enum Status {
     Unsent,
     /// The request must be retried later, because the replica's topology differs or is changing.
     RetryPending(Reason),
+    // The request was sent, and its reply is outstanding.
     Asked,
+    // The replica has acknowledged the request.
     Yes,
+    // The replica has rejected the request.
     No(Reason),
+    // The replica has promised or accepted a higher version.
     Preempted,
     /// The replica discarded a plain write in favor of a newer record, which may have been
     /// acknowledged before the write started.
@@ -270,6 +274,7 @@ impl Targets {
         self.count(|it| matches!(it, Status::RetryPending(_))) > 0
     }
 
+    /// Returns true if no reply or retry is outstanding.
     pub(super) fn is_settled(&self) -> bool {
         self.count(|it| matches!(it, Status::Asked | Status::RetryPending(_))) == 0
     }

@@ -21,6 +21,7 @@ use crate::quorum::thresholds::Quorum;
 use crate::time::Now;
 use crate::topology::replica_set::ReplicaSet;
 
+/// The state of a read after an event.
 #[derive(Clone, Debug)]
 pub(super) enum ReadProgress {
     Pending,
@@ -46,6 +47,7 @@ pub(super) enum Leasing {
     Holds(Version),
 }
 
+/// A read in flight, with the records received so far.
 #[derive(Debug)]
 pub(super) struct QuorumRead {
     pub(super) common: Common,
@@ -125,6 +127,7 @@ impl QuorumRead {
         self.evaluate()
     }
 
+    /// Decides the read if the replies so far allow it.
     pub(super) fn evaluate(&mut self) -> ReadProgress {
         if self.is_decided || self.is_blocked {
             return ReadProgress::Pending;

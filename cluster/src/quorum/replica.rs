@@ -11,18 +11,18 @@
 //! # Why promises are not persisted individually
 //!
 //! A promise lives only as long as its round, and ballots follow the clock. The store therefore
-//! persists an upper bound on all promises once per [`PROMISE_BOUND_MARGIN`], which is one small write for
-//! thousands of rounds. After a restart, every ballot up to that bound counts as promised. The
-//! clock has passed the bound by then, or will within [`PROMISE_BOUND_MARGIN`].
+//! persists an upper bound on all promises once per [`PROMISE_BOUND_MARGIN`], which is one small
+//! write for thousands of rounds. After a restart, every ballot up to that bound counts as
+//! promised. The clock has passed the bound by then, or will within [`PROMISE_BOUND_MARGIN`].
 //!
 //! # Accepted and merged records
 //!
 //! A reader may return the version that a majority agrees on only if each of those replicas has
 //! accepted it. A repair also merges records below a promise, because the promised proposer may
 //! never return. If it does return, it does not know of the merged record and continues from the
-//! previous one. The replica therefore returns such a record with `is_in_order` unset, and the reader
-//! must run a round. The same applies below the floor, where promises may have been lost. An absent
-//! record always has `is_in_order` set.
+//! previous one. The replica therefore returns such a record with `is_in_order` unset, and the
+//! reader must run a round. The same applies below the floor, where promises may have been lost. An
+//! absent record always has `is_in_order` set.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -318,6 +318,7 @@ impl Replica {
         Ok(Response { reply, record, hold: Hold::Record })
     }
 
+    /// Applies a plain write unless a promise or a flush covers its version.
     fn write(
         &mut self,
         records: &mut impl Records,
@@ -346,7 +347,8 @@ impl Replica {
                         ReplyKind::Preempted { by: newest.into() },
                     ));
                 }
-                // Only the coordinator can tell whether that record is concurrent or was acknowledged earlier.
+                // Only the coordinator can tell whether that record is concurrent or was
+                // acknowledged earlier.
                 let newer = (newest > mutation.version).then(|| encode_key(&[], newest));
                 probe!(newer.is_some(), "write superseded");
                 (false, Hold::Record, newer)
@@ -357,6 +359,7 @@ impl Replica {
         Ok(Response { reply, record, hold })
     }
 
+    /// Merges a record from read repair, catch-up or anti-entropy, even below a promise.
     fn repair(
         &mut self,
         records: &mut impl Records,
@@ -381,6 +384,7 @@ impl Replica {
         Ok(Response { reply, record: None, hold: Hold::Appended })
     }
 
+    /// Handles the accept phase of a round.
     fn accept(
         &mut self,
         records: &mut impl Records,
@@ -413,6 +417,7 @@ impl Replica {
         Ok(Response { reply, record: None, hold: Hold::Appended })
     }
 
+    /// Rebuilds the proposed value from a delta and the stored record, and accepts it.
     fn accept_delta(
         &mut self,
         records: &mut impl Records,
@@ -431,6 +436,7 @@ impl Replica {
         self.accept(records, request, token, fence, &Mutation { value: Some(&value), ..*mutation })
     }
 
+    /// Handles the prepare phase of a round: promises `ballot` and returns the key's record.
     fn prepare(
         &mut self,
         records: &mut impl Records,

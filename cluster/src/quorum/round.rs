@@ -61,6 +61,7 @@ use crate::quorum::thresholds::Quorum;
 use super::OpId;
 use crate::probe;
 
+/// The phase of a round's current attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// Backing off between two attempts.
@@ -74,6 +75,7 @@ pub(super) enum Phase {
     Ended,
 }
 
+/// The state of a round after an event, which determines the caller's next step.
 #[derive(Clone, Debug)]
 pub(super) enum RoundProgress {
     Pending,
@@ -91,6 +93,7 @@ pub(super) enum RoundProgress {
     Failed(Why),
 }
 
+/// The proposer state for one key.
 #[derive(Debug)]
 pub(super) struct Round {
     pub(super) common: Common,

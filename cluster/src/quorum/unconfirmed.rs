@@ -15,6 +15,7 @@ use crate::wire::message::RequestId;
 /// Maximum number of unconfirmed writes per peer.
 pub(super) const COUNT_MAX: usize = 8 << 10;
 
+/// A decided write that one peer has not confirmed.
 #[derive(Clone, Copy, Debug)]
 struct Copy {
     /// The request that the peer will reply to.

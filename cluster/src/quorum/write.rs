@@ -30,6 +30,7 @@ use crate::mutation::{Archive, Draft};
 use crate::quorum::thresholds::Quorum;
 use crate::topology::replica_set::ReplicaSet;
 
+/// The state of a write after an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteProgress {
     Pending,
@@ -41,6 +42,7 @@ pub(super) enum WriteProgress {
     Contended,
 }
 
+/// A plain write in flight.
 #[derive(Debug)]
 pub(super) struct QuorumWrite {
     pub(super) common: Common,
@@ -51,7 +53,8 @@ pub(super) struct QuorumWrite {
     pub(super) attempt: u8,
     /// Number of earlier attempts that were sent to the current replica set.
     earlier_count: u8,
-    /// The newer version that each replica reported in its first reply, or zero. Empty without a conflict.
+    /// The newer version that each replica reported in its first reply, or zero. Empty without a
+    /// conflict.
     first_replies: Vec<(NodeId, Version)>,
     /// True while an earlier write by the same client to the same key is undecided.
     pub(super) is_blocked: bool,
@@ -103,14 +106,16 @@ impl QuorumWrite {
         self.on_answer(from, if is_concurrent { Status::Yes } else { Status::Superseded }, false)
     }
 
-    /// Handles a late reply to an earlier attempt, which still shows what the replica held after the write began.
+    /// Handles a late reply to an earlier attempt, which still shows what the replica held after
+    /// the write started.
     pub(super) fn on_earlier_reply(&mut self, attempt: u8, from: NodeId, newer: Version) {
         if self.attempt.wrapping_sub(attempt) <= self.earlier_count {
             self.note_reply(from, newer);
         }
     }
 
-    /// Returns the version in the first reply of a replica, which is `newer` if there was none before.
+    /// Records `newer` if this is the replica's first reply, and returns the version of its first
+    /// reply.
     fn note_reply(&mut self, from: NodeId, newer: Version) -> Version {
         let first = self.first_replies.iter().find(|(node, _)| *node == from).map(|it| it.1);
         first.unwrap_or_else(|| {
@@ -119,6 +124,7 @@ impl QuorumWrite {
         })
     }
 
+    /// Decides the write if the replies so far allow it.
     pub(super) fn evaluate(&mut self) -> WriteProgress {
         if self.is_decided || self.is_blocked {
             return WriteProgress::Pending;

@@ -28,6 +28,7 @@ const LIVE_COUNT_DIFFERENCE_MAX: u32 = 8;
 /// Number of seeds tried per attempt.
 const SEEDS_AT_ONCE: usize = 8;
 
+/// Timers for seed attempts, full state exchanges and probes of dead members.
 #[derive(Debug)]
 pub(super) struct Contact {
     seeds: Vec<SocketAddr>,

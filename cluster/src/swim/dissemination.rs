@@ -14,8 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::member::Claim;
 use crate::model::MemberId;
 
+/// The number of times an update has been sent, and its insertion number.
 type Place = (u32, Reverse<u64>);
 
+/// The queued updates, indexed by member and by priority.
 #[derive(Debug, Default)]
 pub(super) struct GossipQueue {
     claims: BTreeMap<MemberId, (Place, Claim)>,

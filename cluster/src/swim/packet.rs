@@ -1,13 +1,13 @@
 //! The SWIM packet format. Integers are little-endian.
 //!
 //! ```text
-//! offset  0        1      2         10        18    26         34            38      46       50
-//!         version  kind   cluster   sender    run   started    incarnation   epoch   live     their sum
-//!         u8 = 2   u8     u64       u64       u64   u64        u32           u64     u32      u64
-//! offset 58: sender's state (u8) and address, fields of the kind, claim count (u32), claims; nothing after
+//! offset  0        1     2        10      18   26       34           38     46    50
+//!         version  kind  cluster  sender  run  started  incarnation  epoch  live  their sum
+//!         u8 = 2   u8    u64      u64     u64  u64      u32          u64    u32   u64
+//! offset 58: sender's state (u8) and address, fields of the kind, claim count (u32), claims
 //!
-//! live      number of live members known to the sender, including itself; the sum of their identities' hashes
-//!
+//! live      number of live members known to the sender, including itself; the sum is that of
+//!           their identities' hashes
 //! address   family (u8: 4 or 6), 4 or 16 bytes, port (u16, not 0)
 //! claim     state (u8), member (u64), run (u64), incarnation (u32), address,
 //!           and for a suspicion: the member that raised it (u64)
@@ -54,6 +54,7 @@ pub(super) struct Header {
     pub(super) live_digest: LiveDigest,
 }
 
+/// The packet kind, with the fields that are specific to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Body {
     Ping { target: MemberId, nonce: u64 },

@@ -24,6 +24,7 @@ use crate::time::Instant;
 /// Maximum number of indirect probes in flight for other members. Further requests are ignored.
 const RELAYS_MAX: usize = 256;
 
+/// The probes that this node has in flight.
 #[derive(Debug)]
 pub(super) struct Probes {
     next_at: Instant,
@@ -33,6 +34,7 @@ pub(super) struct Probes {
     dead_probe: Option<(MemberId, u64)>,
 }
 
+/// This node's own probe in the current protocol period.
 #[derive(Debug)]
 struct Pending {
     target: MemberId,
@@ -44,6 +46,7 @@ struct Pending {
     is_acked: bool,
 }
 
+/// An indirect probe on behalf of another member.
 #[derive(Debug)]
 struct Relay {
     requester: SocketAddr,

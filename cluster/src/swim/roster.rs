@@ -5,9 +5,9 @@
 //! - `round` holds exactly the live members in random order. Each is probed once before any is
 //!   probed twice.
 //! - A member is in `forget_queue` if and only if it is not live.
-//! - For a forgotten member, `forgotten` retains only the rank of the last claim. A claim that is not
-//!   newer cannot resurrect it. A newer claim can originate only from the member itself after its
-//!   death was recorded, which proves that it has returned.
+//! - For a forgotten member, `forgotten` retains only the rank of the last claim. A claim that is
+//!   not newer cannot resurrect it. A newer claim can originate only from the member itself after
+//!   its death was recorded, which proves that it has returned.
 //! - The list holds at most [`MEMBERS_MAX`] members and as many forgotten ones. The oldest dead
 //!   members are evicted first.
 

@@ -143,6 +143,7 @@ impl Token {
 #[derive(Clone, PartialEq, Eq)]
 pub struct TokenKey(Arc<Expanded>);
 
+// The secret and the hash parameters derived from it.
 #[derive(PartialEq, Eq)]
 struct Expanded {
     secret: [u8; TokenKey::BYTES],

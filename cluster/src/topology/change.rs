@@ -415,6 +415,7 @@ fn is_reachable(address: SocketAddr) -> bool {
     !address.ip().to_canonical().is_unspecified() && address.port() != 0
 }
 
+/// Returns true if the member's description is within all limits.
 pub(super) fn is_valid(member: &Member) -> bool {
     member.weight > 0
         && member.weight <= 4_096

@@ -1,9 +1,9 @@
 //! The agreed replica set of each slot, and slot migration towards the target layout.
 //!
 //! ```text
-//!   layout:     1 2 3           4 2 3                  4 2 3            from members, weights and zones
-//!   slot:       1 2 3   ---->   1 2 3 | 4    ---->     2 3 4            the actual replicas
-//!                    a change           4 has backfilled
+//!   layout:   1 2 3         4 2 3               4 2 3      from members, weights and zones
+//!   slot:     1 2 3  ---->  1 2 3 | 4   ---->   2 3 4      the actual replicas
+//!                  a change       4 has backfilled
 //! ```
 //!
 //! The layout defines the target replicas of a slot and may change at any time. Each slot converges

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   request   first | last | newer than | the requester's digest or version list
-//!   reply     equal | subrange digests | records that the requester must purge, and those it is missing
+//!   reply     equal | subrange digests | records to purge, and records that are missing
 //! ```
 //!
 //! Both are sent as the value of a mutation. A request's key is its first token, so it is routed
@@ -243,7 +243,7 @@ impl ComparisonReplyWriter {
 }
 
 impl<'a> ComparisonReply<'a> {
-    /// Parses a mutation produced by an [`ComparisonReplyWriter`].
+    /// Parses a mutation produced by a [`ComparisonReplyWriter`].
     ///
     /// # Errors
     ///

@@ -184,7 +184,7 @@ impl FrameWriter {
         header[..4].copy_from_slice(&MAGIC);
         header[4] = FORMAT;
         header[5] = kind as u8;
-        let len = u32::try_from(body.len()).expect("compared above");
+        let len = u32::try_from(body.len()).expect("the body length fits 32 bits");
         header[8..12].copy_from_slice(&len.to_le_bytes());
         header[16..24].copy_from_slice(&wall_ms.to_le_bytes());
         header[24..32].copy_from_slice(&self.counter.to_le_bytes());

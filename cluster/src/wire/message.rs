@@ -1,6 +1,6 @@
 //! Replication messages between the cores of two nodes.
 //!
-//! A message consists of a small header, an [`PeerRequest`] or a [`Reply`], usually followed by a
+//! A message consists of a small header, a [`PeerRequest`] or a [`Reply`], usually followed by a
 //! serialized mutation. A frame carries many messages back to back:
 //!
 //! ```text
@@ -108,12 +108,14 @@ pub enum PeerRequestKind {
     /// Compare a token range for anti-entropy. The mutation is a
     /// [`ComparisonRequest`](super::comparison::ComparisonRequest).
     Compare,
-    /// Like [`PeerRequestKind::Prepare`], but from a node that is itself a replica, so the value of a large
-    /// hash is omitted from the reply.
+    /// Like [`PeerRequestKind::Prepare`], but from a node that is itself a replica, so the value of
+    /// a large hash is omitted from the reply.
     PrepareBrief,
-    /// Like [`PeerRequestKind::Accept`], but with a [delta](crate::hash::delta) in place of the value.
+    /// Like [`PeerRequestKind::Accept`], but with a [delta](crate::hash::delta) in place of the
+    /// value.
     AcceptDelta,
-    /// Like [`PeerRequestKind::Read`], but from the key's first replica, which also requests a [`Lease`].
+    /// Like [`PeerRequestKind::Read`], but from the key's first replica, which also requests a
+    /// [`Lease`].
     ReadForLease,
 }
 

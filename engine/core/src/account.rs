@@ -58,7 +58,8 @@ impl Account {
 }
 
 /// The work that a core has done since it last yielded, measured in bytes of requests, replies and
-/// values. Once it reaches [`WorkBudget::PER_TICK`], the core yields to other work and resumes later.
+/// values. Once it reaches [`WorkBudget::PER_TICK`], the core yields to other work and resumes
+/// later.
 #[derive(Clone, Debug)]
 pub struct WorkBudget {
     spent: Account,

@@ -1,12 +1,12 @@
 //! Holds replies until the write-ahead log of their shard is durable.
 //!
-//! A hold is a position in a shard's log. Replies that wait for the same position are released
-//! together. A connection keeps its held replies in its own queue and is only notified when to
-//! check it again.
+//! A durable point is a position in a shard's log. Replies that wait for the same point are
+//! released together. A connection keeps its held replies in its own queue and is only notified
+//! when to check it again.
 //!
 //! # Invariants
 //!
-//! - A held reply is released exactly once: when the log is durable up to its hold, or as an error
+//! - A held reply is released exactly once: when the log is durable up to its point, or as an error
 //!   if the log fails first.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::locks::BranchId;
 use crate::reply_to::{ReplyPart, ReplyTo};
 use crate::wait::{DurablePoint, DurablePoints};
 
-/// All replies that wait for one hold.
+/// All replies that wait for one durable point.
 #[derive(Default)]
 pub(crate) struct HeldReplies {
     /// Connections whose next reply is held.
@@ -26,7 +26,7 @@ pub(crate) struct HeldReplies {
     parts: Vec<(ReplyTo, ReplyPart, u32)>,
     /// The bytes of the reply parts, concatenated.
     bytes: Vec<u8>,
-    /// Jobs, each with its remaining holds.
+    /// Jobs, each with the durable points that it still has to wait for.
     pub(crate) jobs: Vec<(Box<dyn Job>, DurablePoints)>,
     pub(crate) branches: Vec<BranchId>,
 }
@@ -77,7 +77,7 @@ impl CommitQueue {
     }
 
     /// Holds the result of a job until the first of `holds` is durable. The job then waits for the
-    /// remaining holds.
+    /// remaining points.
     pub(crate) fn job(&mut self, job: Box<dyn Job>, mut holds: DurablePoints) {
         let hold = holds.remove(0);
         self.count += 1;
@@ -95,8 +95,8 @@ impl CommitQueue {
         self.batches.entry(hold).or_default().connections.push(id);
     }
 
-    /// Removes and returns the replies that wait for the lowest hold of `shard`, if that hold is at
-    /// most `through`.
+    /// Removes and returns the replies that wait for the lowest durable point of `shard`, if its
+    /// position is at most `through`.
     pub(crate) fn take(
         &mut self,
         shard: u16,

@@ -42,6 +42,7 @@ pub enum Mail {
 /// A batch of transaction messages.
 pub struct TransactionSteps(pub(crate) Vec<TransactionStep>);
 
+/// The metadata of one request in a batch.
 struct BatchedRequest {
     header: RequestHeader,
     argument_count: u32,

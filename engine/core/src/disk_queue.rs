@@ -71,6 +71,7 @@ impl Waiting {
     }
 }
 
+/// Identifies the queue of a key, or the private queue of work without a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum QueueId {
     Key(Token),
@@ -106,6 +107,7 @@ pub struct Stuck {
     pub waited: Duration,
 }
 
+/// The waiting work of one core.
 pub(crate) struct DiskQueue {
     /// Empty queues are removed.
     queues: BTreeMap<QueueId, VecDeque<QueueEntry>>,
@@ -176,6 +178,7 @@ impl DiskQueue {
         self.enter(id, &mut entry, waits).push_front(entry);
     }
 
+    /// Accounts for an entry and registers its tickets. Returns the queue to insert it into.
     fn enter(
         &mut self,
         id: QueueId,

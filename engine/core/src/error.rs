@@ -33,15 +33,18 @@ pub enum Error {
         /// The maximum value length in bytes.
         max_bytes: usize,
     },
-    /// The values that a transaction reads and writes need more memory than is available to it. Not applied.
+    /// The values that a transaction reads and writes need more memory than is available to it. Not
+    /// applied.
     #[error(
         "the transaction needs more than the {max_bytes} bytes of memory available to it: split it"
     )]
     TransactionOutOfMemory {
-        /// The bytes that were available. They depend on `max_memory`, the free memory and concurrent transactions.
+        /// The bytes that were available. They depend on `max_memory`, the free memory and
+        /// concurrent transactions.
         max_bytes: usize,
     },
-    /// The writes of a transaction to one shard do not fit into one segment of its write-ahead log. Not applied.
+    /// The writes of a transaction to one shard do not fit into one segment of its write-ahead log.
+    /// Not applied.
     #[error(
         "the transaction writes {bytes} bytes to one shard, more than one log segment holds: split it"
     )]

@@ -41,7 +41,8 @@ pub fn matches_within(pattern: &[u8], text: &[u8], steps: &mut u64) -> Option<bo
     Some(p + star_count == pattern.len())
 }
 
-/// Matches one byte against the element at `p`. Returns the start of the next element, and whether it matches.
+/// Matches one byte against the element at `p`. Returns the start of the next element, and whether
+/// the byte matches.
 fn match_one(pattern: &[u8], p: usize, byte: u8) -> (usize, bool) {
     match pattern.get(p) {
         None => (p, false),

@@ -52,7 +52,8 @@ pub trait Job: Send {
         true
     }
 
-    /// Returns true if the job must take effect after earlier ordered jobs for its key, as the operations of a batch do.
+    /// Returns true if the job must take effect after earlier ordered jobs for its key, as the
+    /// operations of a batch do.
     fn is_ordered(&self) -> bool {
         false
     }

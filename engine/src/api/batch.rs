@@ -59,6 +59,7 @@ impl BatchResult {
     }
 }
 
+/// An operation with its key, and the position of its result in the batch.
 struct Item {
     index: usize,
     token: Token,

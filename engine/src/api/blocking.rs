@@ -79,6 +79,7 @@ impl Blocking {
         self.wait_or(Outcome::NotApplied, call)
     }
 
+    /// Blocks until `call` completes. On timeout, fails with `Error::TimedOut` and `outcome`.
     fn wait_or<T, E: From<Error>>(
         &self,
         outcome: Outcome,

@@ -31,6 +31,7 @@ pub(crate) fn catch<T>(outcome: Outcome, work: impl FnOnce() -> T) -> Result<T, 
     result.map_err(|panic| panicked(&*panic, outcome))
 }
 
+/// Converts a panic payload into an error that carries its message.
 pub(crate) fn panicked(panic: &dyn Any, outcome: Outcome) -> Error {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     let message = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
@@ -42,6 +43,7 @@ pub(crate) fn run<T>(shard: &mut Shard, work: impl FnOnce(&mut Shard) -> T) -> R
     catch(Outcome::Unknown, || work(shard)).inspect_err(|_| shard.abandon())
 }
 
+/// Updates a key with an application closure. If the closure panics, the key is unchanged.
 pub(crate) fn update<T>(
     shard: &mut Shard,
     key: &[u8],

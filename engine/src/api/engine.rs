@@ -38,6 +38,7 @@ impl Engine {
         }
     }
 
+    /// Starts the admin port, if an address is configured.
     pub(crate) fn start_admin(&mut self, address: Option<SocketAddr>) -> Result<(), OpenError> {
         let start = |address| self.threads.node.plugin.start_admin(address, self.handle());
         self.admin = address.map(start).transpose()?;

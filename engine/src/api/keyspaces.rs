@@ -51,6 +51,7 @@ pub(crate) struct Keyspaces {
     has_resumed: AtomicBool,
 }
 
+/// The decoded value of the catalog key.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Catalog {
     unswept_count: u64,
@@ -90,6 +91,7 @@ impl Catalog {
         })
     }
 
+    /// Removes a keyspace and counts the drop as unswept. Returns true if the keyspace existed.
     fn remove(&mut self, name: &str) -> bool {
         let existed = self.prefix_of(name).is_some();
         let others = self
@@ -172,6 +174,8 @@ impl Handle {
         Ok(existed)
     }
 
+    /// Reads the catalog key. The first call also resumes a sweep that an earlier process left
+    /// unfinished.
     async fn stored_catalog(&self) -> Result<Option<Catalog>, Error> {
         let stored = self.get_ref(CATALOG_KEY).await?.as_deref().map(Catalog::parse).transpose()?;
         let has_resumed = &self.node().keyspaces.has_resumed;
@@ -184,6 +188,7 @@ impl Handle {
         Ok(stored)
     }
 
+    /// Reads the catalog, falling back to the last one written if its key does not exist.
     async fn catalog(&self) -> Result<Catalog, Error> {
         let stored = self.stored_catalog().await?;
         stored.map_or_else(|| last_written(&self.node().keyspaces.written), Ok)
@@ -309,6 +314,7 @@ impl Keyspace {
         self.handle.change_catalog(move |catalog| catalog.add(&name, id)).await
     }
 
+    /// Returns the full key, creating the keyspace if necessary.
     async fn key_to_write(&self, key: &[u8]) -> Result<Vec<u8>, Error> {
         Ok([&self.prefix().await?[..], key].concat())
     }

@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use event_listener::Event;
 
+/// The keys being loaded, each with an event that is notified when its permit is released.
 #[derive(Default)]
 pub(crate) struct Loads(Mutex<BTreeMap<Vec<u8>, Event>>);
 

@@ -372,6 +372,7 @@ impl Local {
         }
     }
 
+    /// Attempts `work` on a shard of this core. Returns `None` if it would have to wait.
     fn run<T>(
         &self,
         token: Token,
@@ -385,6 +386,7 @@ impl Local {
         })
     }
 
+    /// Waits until the WAL is durable up to the given point.
     async fn wait_for(&self, hold: DurablePoint) -> Result<(), Error> {
         let held = self.handle.on_shards(self.core(), move |shards| shards.hold(hold)).await;
         // The work has been applied, so a failure to wait for the WAL means an unknown outcome.

@@ -41,6 +41,7 @@ impl Message {
     }
 }
 
+/// The buffer between the cores that publish messages and one subscription.
 #[derive(Debug)]
 struct Inbox {
     topic: Topic,
@@ -176,6 +177,7 @@ impl Handle {
         self.listen(Topic { kind: TopicKind::Pattern, name: pattern.as_ref().to_vec() }).await
     }
 
+    /// Registers a subscription and waits until it is confirmed.
     async fn listen(&self, topic: Topic) -> Result<Subscription, Error> {
         check_name(&topic.name)?;
         let inbox = Arc::new(Inbox {

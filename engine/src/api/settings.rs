@@ -11,6 +11,7 @@ use crate::api::handle::Handle;
 use crate::config::{Config, OPTIONS};
 use crate::runtime::state::CoreState;
 
+/// The options that can be changed without a restart.
 const CHANGEABLE: [&str; 16] = [
     "client_timeout",
     "cluster_secret",
@@ -157,6 +158,7 @@ fn refusal(started_with: &Config, wanted: &Config) -> Option<String> {
     })
 }
 
+/// Applies validated option changes to one core.
 fn apply(state: &mut CoreState, changes: &NewValues) {
     let settings = &mut state.settings;
     for (name, value) in changes {

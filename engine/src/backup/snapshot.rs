@@ -127,6 +127,7 @@ pub enum SnapshotError {
     Thread(std::io::Error),
 }
 
+/// A node's snapshot schedule, its snapshot in progress and its uploader.
 pub(crate) struct Snapshots {
     /// Weak, because a handle may outlive its engine and must not keep the directory locked.
     data: Weak<Data>,
@@ -335,6 +336,7 @@ impl Snapshots {
     }
 }
 
+/// Starts the upload thread, if an upload target is configured.
 fn start_uploader(
     data: Option<&Arc<Data>>,
     config: &Config,
@@ -425,6 +427,7 @@ struct Leader {
 }
 
 impl Leader {
+    /// Takes the snapshot, logs and records its result, and applies retention.
     fn lead(&self) -> Result<SnapshotInfo, SnapshotError> {
         let taken = self.take();
         let took = self.begun_at.elapsed();
@@ -515,6 +518,8 @@ impl Leader {
         Ok(Some(Part { member: now.member, members: now.members, slots, cleared }))
     }
 
+    /// Performs the steps in the module documentation. Returns the snapshot and the number of
+    /// records that the shards have written.
     fn take(&self) -> Result<(SnapshotInfo, u64), SnapshotError> {
         let mut pins = Pins { handle: &self.handle, cores: Vec::new() };
         let latest = pins.pin()?;

@@ -314,6 +314,7 @@ fn list(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|it| !it.is_empty())
 }
 
+/// Parses a name of at most 64 printable ASCII characters.
 fn short(text: &str) -> Parsed<String> {
     if text.len() <= 64 && text.bytes().all(|byte| byte.is_ascii_graphic()) {
         Ok(text.to_owned())

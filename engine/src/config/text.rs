@@ -15,10 +15,12 @@ use super::Idle;
 /// A value, or a description of the allowed values.
 pub(super) type Parsed<T> = Result<T, Option<String>>;
 
+/// Returns the error for an invalid value, with a description of the allowed values.
 pub(super) fn expected<T>(text: impl Into<String>) -> Parsed<T> {
     Err(Some(text.into()))
 }
 
+/// Returns `None` if `text` is the keyword `word`, such as `off`, and otherwise parses it.
 pub(super) fn or_word<T>(
     text: &str,
     word: &str,
@@ -45,6 +47,7 @@ pub(super) fn endpoint(text: &str) -> Parsed<Endpoint> {
     text.parse().or_else(|error: ParseError| expected(error.to_string()))
 }
 
+/// Parses an integer in an inclusive range.
 pub(super) fn number<T: FromStr + PartialOrd + fmt::Display>(
     text: &str,
     least: T,
@@ -56,6 +59,7 @@ pub(super) fn number<T: FromStr + PartialOrd + fmt::Display>(
     }
 }
 
+/// Parses a size in bytes, such as `64MiB`, in an inclusive range.
 pub(super) fn size<T: TryFrom<u64>>(text: &str, least: u64, most: u64) -> Parsed<T> {
     let parsed = text.parse::<ByteSize>().ok().map(|size| size.as_u64());
     parsed
@@ -83,6 +87,7 @@ pub(super) fn flag(text: &str) -> Parsed<bool> {
     one_of(text, &[("true", true), ("false", false)])
 }
 
+/// Returns the value whose name is `text`.
 pub(super) fn one_of<T: Copy>(text: &str, words: &[(&str, T)]) -> Parsed<T> {
     match words.iter().find(|(word, _)| *word == text) {
         Some((_, value)) => Ok(*value),

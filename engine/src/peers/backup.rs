@@ -92,6 +92,7 @@ fn all_alive(handle: &Handle) -> Result<ClusterState, String> {
     Ok(cluster_state)
 }
 
+/// Asks every member to start a snapshot at a common cut. Does not wait for completion.
 fn begin_snapshots(
     handle: &Handle,
     cluster_state: &ClusterState,

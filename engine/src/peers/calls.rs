@@ -92,6 +92,8 @@ pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<Ca
     receiver.await.map_err(|_| Error::Interrupted)?
 }
 
+/// Commits a topology change that removes all keys, then waits until every reachable member has
+/// applied it.
 pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
     let (sender, receiver) = oneshot::async_channel();
     let start = move |host: &mut PeerHost| {
@@ -237,6 +239,8 @@ async fn key_count(handle: &Handle) -> Result<u64, Error> {
     Ok(count)
 }
 
+/// Returns this node's keys with tokens in `from..=to`, and the token at which to resume if the
+/// budget or the reply size limit is reached first.
 async fn scan_tokens(
     handle: &Handle,
     from: Token,

@@ -11,8 +11,8 @@ use super::host::PeerHost;
 use crate::api::handle::Handle;
 use crate::runtime::node::CONTROL_CORE;
 
-/// An operator request to change the cluster. It can be sent to any node; [`AdminRequest::Leave`] applies
-/// to the node that receives it.
+/// An operator request to change the cluster. It can be sent to any node; [`AdminRequest::Leave`]
+/// applies to the node that receives it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AdminRequest {
     /// Remove this node.
@@ -154,6 +154,7 @@ fn change_of(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> {
     Ok(change)
 }
 
+/// Resolves the member that a request names and builds the corresponding topology change.
 fn find_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> {
     let control = host.cluster().and_then(|cluster| cluster.control.as_ref());
     let member = &control.ok_or("this core is not the control core")?.member;

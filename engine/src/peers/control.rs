@@ -321,6 +321,7 @@ impl Control {
         self.stale_cores = (0..node.ports.len()).collect();
     }
 
+    /// Logs a newly installed topology and tracks the start and completion of slot migration.
     fn on_installed(&mut self, context: &ControlContext<'_>, topology: Arc<Topology>) {
         for text in describe_changes(self.installed.as_deref(), &topology) {
             context.node.events().note(text);
@@ -366,6 +367,8 @@ impl Control {
         });
     }
 
+    /// Reads a batch of gossip datagrams. Drops those that fail authentication or come from a
+    /// banned node.
     fn receive(&mut self, context: &mut ControlContext<'_>) {
         let mut buffer = [0; 2_048];
         for _ in 0..BATCH_COUNT_MAX {

@@ -1,4 +1,4 @@
-//! The core on which peer connections run, as far as this module needs to know it.
+//! The interface through which `peers` accesses the core that runs its connections.
 
 use gridkv_net::ring::DataRing;
 

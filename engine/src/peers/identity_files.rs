@@ -63,6 +63,7 @@ pub enum IdentityError {
     Random(#[source] io::Error),
 }
 
+/// Returns a function that adds the operation and path to an I/O error.
 fn failed<'a>(
     action: &'static str,
     path: &'a Path,

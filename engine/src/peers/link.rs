@@ -31,6 +31,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of bytes queued on a link. Further messages are dropped.
 pub(super) const WAITING_BYTES_MAX: usize = 64 << 20;
 
+// The destination of an outgoing link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Target {
     /// The member expected at the address, or `None` for any node.
@@ -56,6 +57,7 @@ impl From<Place> for Target {
     }
 }
 
+/// The connection state of a link. In `Connecting` and `Handshaking`, the instant is the deadline.
 pub(super) enum LinkState {
     /// Waiting until this time to be dialled.
     Waiting(Instant),
@@ -64,6 +66,7 @@ pub(super) enum LinkState {
     Open(ConnectionId),
 }
 
+/// A connection to a peer and its send queues.
 pub(super) struct Link {
     /// The dialled destination, or `None` for an accepted link.
     pub(super) target: Option<Target>,
@@ -278,6 +281,7 @@ impl Link {
     }
 }
 
+/// Appends `frame` to `out`, without copying if `out` is empty.
 fn append(out: &mut Vec<u8>, frame: Vec<u8>) {
     if out.is_empty() {
         *out = frame;

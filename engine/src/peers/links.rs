@@ -43,6 +43,7 @@ const REJECTION_LINGER: Duration = Duration::from_millis(100);
 /// Maximum size of a frame between control cores, in bytes. Larger frames are dropped.
 const OTHER_BYTES_MAX: usize = BODY_BYTES_MAX - 64;
 
+/// The peer links of one core, with their indexes and counters.
 pub(crate) struct Links {
     pub(super) local: Arc<Local>,
     pub(super) hello: Hello,
@@ -173,6 +174,7 @@ impl Links {
         self.cut_revoked();
     }
 
+    /// Schedules the links to banned peers for closing.
     fn cut_revoked(&mut self) {
         let is_revoked = |link: &Link| link.peer.is_some_and(|it| self.revoked.contains(&it));
         let revoked = self.links.iter().filter(|(_, link)| is_revoked(link));
@@ -538,6 +540,8 @@ impl Links {
         }
     }
 
+    /// Completes a handshake: checks that the peer is the expected, unbanned member of this
+    /// cluster, and opens the link.
     fn open(
         &mut self,
         id: LinkId,
@@ -674,6 +678,7 @@ impl Links {
     }
 }
 
+/// Releases the socket or ring connection of a link.
 pub(super) fn close(ring: &mut DataRing, link: &Link, id: LinkId) {
     match &link.state {
         LinkState::Connecting(..) => ring.unwatch(id.0),
@@ -684,6 +689,7 @@ pub(super) fn close(ring: &mut DataRing, link: &Link, id: LinkId) {
     }
 }
 
+/// Returns 32 random bytes from the operating system.
 pub(super) fn random() -> [u8; 32] {
     let mut bytes = [0; 32];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())

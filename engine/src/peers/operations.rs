@@ -27,6 +27,7 @@ use crate::runtime::state::CoreState;
 /// replies to their earlier requests.
 const LEAVE_GRACE: Duration = Duration::from_millis(250);
 
+/// The implementation of `Cluster` for a node that has peers.
 pub(crate) struct Operations;
 
 impl Cluster for Operations {

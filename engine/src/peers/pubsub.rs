@@ -22,6 +22,7 @@ use super::link::{Link, Target, WAITING_BYTES_MAX};
 use super::links::Links;
 use crate::runtime::state::CoreState;
 
+/// Returns the cluster state if this node is a member.
 fn state_of(core: &Core) -> Option<&ClusterState> {
     core.replication.as_ref()?.state().filter(|state| state.own.is_some())
 }
@@ -61,7 +62,8 @@ fn send_messages(
     };
     let (waiting_bytes, is_failing) = (link.waiting_bytes(), link.is_failing());
     let is_complete = router.admit_to_link(to, waiting_bytes > LINK_BYTES_MAX, &mut entries);
-    // A failed link keeps its queue until the next attempt, which succeeds if the peer has just restarted.
+    // A failed link keeps its queue until the next attempt, which succeeds if the peer has just
+    // restarted.
     if !entries.is_empty() {
         links.push(id, Kind::PubSub, PeerMessage::Messages(entries).encode());
     }
@@ -69,6 +71,7 @@ fn send_messages(
 }
 
 impl PeerHost {
+    /// Sends the pending pub/sub messages and invalidations to peers, and runs the announcer.
     pub(crate) fn route_to_peers(&mut self, now: Now) {
         let (CoreState { core, routing, node, counters, .. }, Some(cluster), ring) =
             self.peer_parts()
@@ -110,6 +113,7 @@ impl PeerHost {
         links.flush(ring, now.wall);
     }
 
+    /// Handles a pub/sub message from the member `from`.
     pub(super) fn on_peer_message(&mut self, now: Now, from: NodeId, message: PeerMessage) {
         let (CoreState { core, routing, node, .. }, Some(cluster), _) = self.peer_parts() else {
             return;

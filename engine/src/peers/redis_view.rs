@@ -220,6 +220,8 @@ impl RedisClusterView {
         redis_view
     }
 
+    /// Counts all slots by availability and appends their runs, merging adjacent runs with the same
+    /// nodes.
     fn add_slots(
         &mut self,
         leaders: &Leaders,
@@ -248,6 +250,7 @@ impl RedisClusterView {
         }
     }
 
+    /// Adds `slot_count` slots with the replica set `set` to the availability counts.
     fn count(
         &mut self,
         slot_count: u16,
@@ -318,6 +321,7 @@ impl RedisClusterView {
     }
 }
 
+/// Returns the member's identity as the 40-digit node ID that Redis tools expect.
 fn long_id(member: &MemberStatus) -> String {
     // Pad on the right, because tools display the leading digits.
     format!("{:0<40}", member.identity)

@@ -20,6 +20,7 @@ const REPORT_TTL: Duration = Duration::from_secs(30);
 /// Time limit for one round of polling all members.
 const ROUND_MAX: Duration = Duration::from_secs(2);
 
+// The cached reports of the other members, and the inputs to this node's report.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     /// The latest report of each other member, by name.

@@ -67,6 +67,7 @@ async fn ask(
     Err(Error::NotApplied { why: Why::Refused(Reason::Epoch) })
 }
 
+/// Returns the candidate keys, dropping the doubtful ones that a read shows not to exist.
 async fn existing(handle: &Handle, candidates: Vec<Candidate>) -> Result<Vec<Vec<u8>>, Error> {
     let mut keys = Vec::new();
     for Candidate { key, is_doubtful } in candidates {

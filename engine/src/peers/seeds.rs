@@ -32,6 +32,7 @@ struct Seed {
     is_logged: bool,
 }
 
+/// The configured seeds and their resolved addresses.
 pub(super) struct Seeds {
     seeds: Vec<Seed>,
     /// The time of the next resolution, or `None` if there are no host names.

@@ -26,7 +26,8 @@ impl Node {
         self.extension().expect("the plugin keeps an event log")
     }
 
-    /// Locks the positions of the invalidation streams from other members. Any core may receive a batch of them.
+    /// Locks the positions of the invalidation streams from other members. Any core may receive a
+    /// batch of them.
     pub(super) fn change_streams(&self) -> MutexGuard<'_, Streams> {
         let streams: &Mutex<Streams> = self.extension().expect("the plugin keeps the streams");
         streams.lock().unwrap_or_else(PoisonError::into_inner)

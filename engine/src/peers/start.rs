@@ -265,6 +265,7 @@ impl ClusterNode {
         *self.carrier.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
+    /// Creates the control core's state, restoring the consensus state from disk if it exists.
     fn control(
         &self,
         options: &ClusterConfig,
@@ -473,6 +474,7 @@ fn check(config: &Config) -> Result<(), OpenError> {
     Ok(())
 }
 
+/// Builds this node's topology entry. The node ID and the client address are set later.
 fn member(
     options: &ClusterConfig,
     identity: &Identity,
@@ -501,6 +503,7 @@ fn member(
     }
 }
 
+/// Returns the first eight bytes as an integer.
 fn number(bytes: &[u8; 32]) -> u64 {
     let (first, _) = bytes.split_first_chunk::<8>().expect("a digest has 32 bytes");
     u64::from_le_bytes(*first)

@@ -89,6 +89,7 @@ impl Drop for StateWriter {
     }
 }
 
+/// Starts the writer thread. Returns `None` if it cannot be spawned.
 fn start(
     file: PathBuf,
     state: Arc<AtomicU8>,

@@ -98,6 +98,7 @@ pub(crate) struct PeerStatus {
     pub(crate) round_trip_us: Option<u64>,
 }
 
+// This node's view of itself and of the cluster.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Status {
     pub(crate) node: String,
@@ -224,6 +225,7 @@ impl Status {
         Ok(status)
     }
 
+    /// Adds the topology members, followed by the nodes that are known only through gossip.
     fn add_members(
         &mut self,
         control: &ControlStatus,

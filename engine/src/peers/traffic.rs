@@ -72,6 +72,7 @@ impl PeerHost {
         has_work
     }
 
+    /// Reports an opened or lost link to the replication state machine.
     fn on_change(&mut self, now: Now, change: Option<Change>) {
         match change {
             None => return,
@@ -105,6 +106,7 @@ impl PeerHost {
         self.on_change(now, change);
     }
 
+    /// Decrypts received bytes and handles the complete frames. Closes the link on invalid data.
     fn on_link_received(&mut self, now: Now, received: Received) {
         let (links, ring) = self.links();
         let id = links.of_connection(received.connection);

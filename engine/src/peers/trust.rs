@@ -163,6 +163,7 @@ impl ClusterNode {
         is_certified && options.secret.is_empty() && options.cluster_key.is_empty()
     }
 
+    /// Builds new authentication settings. The keys and secrets can change, but not the method.
     fn reload_trust(&self, options: &ClusterConfig) -> Result<Arc<Local>, String> {
         let local = self.local();
         let is_listing = matches!(local.security, Security::Sign(Trust::Keys(_)));

@@ -160,6 +160,7 @@ fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenErr
     })
 }
 
+/// Opens the store of the shard `index` with the configured backend.
 fn open_store(
     index: u16,
     node: &Node,

@@ -50,6 +50,7 @@ const EXPIRY_BUDGET_ITERATION: usize = 256;
 /// An iteration that has run this long scans no further chunk.
 const EXPIRY_TIME_ITERATION: Duration = Duration::from_micros(500);
 
+/// The scheduling state of a core's event loop.
 struct EventLoop<'a, D> {
     driver: &'a mut D,
     mailbox: &'a Mailbox,

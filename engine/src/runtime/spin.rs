@@ -116,6 +116,7 @@ pub(crate) fn wait_for<F: Future + Unpin>(
     })
 }
 
+/// Polls the future for up to `SPIN_TIME`, unless adaptive spinning is backing off.
 fn spin_for<F: Future + Unpin>(idle: Idle, answer: &mut F) -> Option<F::Output> {
     let mut spin = SPIN.get();
     let should_attempt = idle != Idle::Auto || spin.should_attempt();

@@ -63,6 +63,7 @@ pub(crate) struct Extensions {
     pub(crate) on_removal: Option<OnRemoval>,
 }
 
+/// The threads of a node's cores. Dropping it stops them.
 pub(crate) struct Threads {
     pub(crate) node: Arc<Node>,
     threads: Vec<JoinHandle<()>>,
@@ -192,6 +193,7 @@ impl Threads {
         Ok((threads, hosted))
     }
 
+    /// Starts all cores and waits until each has reported the result of its startup.
     fn start_cores<D: Driver>(
         &mut self,
         mailboxes: Vec<Mailbox>,

@@ -136,7 +136,8 @@ impl Server {
     }
 }
 
-/// Posts `message` to the plugin on another core. Returns it if the mailbox is full or the core has stopped.
+/// Posts `message` to the plugin on another core. Returns it if the mailbox is full or the core has
+/// stopped.
 pub(super) fn post_or_return<T: Send + 'static>(port: &Port, message: T) -> Option<T> {
     match port.try_post(Message::Plugin(Box::new(message))).map_err(TrySendError::into_inner) {
         Err(Message::Plugin(message)) => message.downcast().ok().map(|message| *message),

@@ -1,4 +1,5 @@
-//! The part of the plugin that runs on each core: it connects the sessions and the peer links to the event loop.
+//! The part of the plugin that runs on each core. It connects the sessions and the peer links to
+//! the event loop.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -113,7 +114,8 @@ impl Driver for ServerCore {
         self.state.is_replicated() && self.peers().poll_cluster()
     }
 
-    /// Clients that receive their replies continue with their next requests.
+    /// Executes the core's outputs until none is left. Clients that receive their replies continue
+    /// with their next requests.
     fn drain(&mut self, now: Now) {
         let mut undelivered = VecDeque::new();
         loop {
@@ -224,6 +226,7 @@ impl ServerCore {
         self
     }
 
+    /// Dispatches a mailbox message by its concrete type.
     fn on_message(&mut self, message: Box<dyn Any + Send>) {
         let message = match message.downcast::<Delivery>() {
             Ok(delivery) => return self.server.on_delivery(&mut self.state, *delivery),

@@ -1,4 +1,5 @@
-//! The Prometheus metrics of clients and of the cluster, and the process statistics that `INFO` reports.
+//! The Prometheus metrics of clients and of the cluster, and the process statistics that `INFO`
+//! reports.
 
 use std::fmt::Write as _;
 use std::time::Duration;

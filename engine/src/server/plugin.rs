@@ -1,4 +1,5 @@
-//! The node-wide part of the plugin that adds RESP clients, the admin port and clustering to an engine.
+//! The node-wide part of the plugin that adds RESP clients, the admin port and clustering to an
+//! engine.
 
 use std::any::Any;
 use std::net::SocketAddr;
@@ -118,6 +119,8 @@ impl Plugin for ServerPlugin {
     }
 }
 
+/// Applies changed authentication and durability options. An error holds the index of the rejected
+/// option in `names`.
 async fn reconfigure(
     handle: &Handle,
     names: &[&'static str],

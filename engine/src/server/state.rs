@@ -42,8 +42,8 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-/// Extends a [`CoreState`], to which it dereferences, with the state that only sessions need. It does not contain the
-/// sessions, so a session can use it while the session is borrowed.
+/// Extends a [`CoreState`], to which it dereferences, with the state that only sessions need. It
+/// does not contain the sessions, so a session can use it while the session is borrowed.
 pub(crate) struct ServerState {
     pub(crate) base: CoreState,
     pub(crate) shared: Arc<ServerNode>,

@@ -61,6 +61,7 @@ const PHASES: [(Phase, &str); 9] = [
     (Phase::Replies, "replies"),
 ];
 
+/// The longest durations within one window, by phase and by command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Window {
     phases: [Duration; PHASES.len()],
@@ -135,6 +136,7 @@ impl LoopTimings {
         }
     }
 
+    /// Records the duration of a phase.
     #[inline]
     pub(crate) fn note(&self, phase: Phase, took: Duration) {
         let mut windows = self.0.borrow_mut();

@@ -113,6 +113,7 @@ fn identifiers(span: &Span, own: NodeId) -> (TraceId, SpanId, SpanId) {
     (trace, id, parent)
 }
 
+/// Exports spans in batches until the `Collector` is dropped.
 fn send_all(exporter: &opentelemetry_otlp::SpanExporter, spans: &Receiver<SpanData>) {
     let mut logged_at: Option<std::time::Instant> = None;
     while let Ok(first) = spans.recv() {

@@ -159,7 +159,8 @@ impl Buffers {
     /// Panics if `lent` belongs to another ring.
     pub(super) fn bytes(&self, lent: &Lent) -> &[u8] {
         assert_eq!(lent.owner, self.owner, "a buffer is read from the ring that lent it");
-        // SAFETY: the kernel does not write to a buffer between its completion and `recycle`, which takes the `Lent`.
+        // SAFETY: the kernel does not write to a buffer between its completion and `recycle`, which
+        // takes the `Lent`.
         unsafe { self.filled(lent.id, lent.len) }
     }
 

@@ -58,6 +58,7 @@ pub(super) struct Sending {
     pub(super) sent: usize,
 }
 
+/// The socket and I/O state of one connection.
 pub(super) struct Connection {
     pub(super) generation: u32,
     pub(super) socket: OwnedFd,

@@ -28,6 +28,7 @@ use super::request::{Completion, Request};
 const EVENT_COUNT_MAX: usize = 128;
 const REPEAT_COUNT_MAX: usize = 16;
 
+/// The `epoll` backend of a data ring.
 pub(super) struct Epoll {
     pub(super) descriptor: OwnedFd,
     /// The pending requests, by descriptor and user data.
@@ -99,6 +100,7 @@ impl Epoll {
             .collect()
     }
 
+    /// Updates the registration of `fd` from the previous flags to those its pending requests need.
     fn register(&self, fd: RawFd, before: EventFlags) -> Result<(), Errno> {
         let (flags, data) = (self.interest(fd), EventData::new_u64(fd.cast_unsigned().into()));
         if flags.is_empty() {
@@ -110,6 +112,7 @@ impl Epoll {
         }
     }
 
+    /// Removes a request and queues its final completion.
     fn end(&mut self, user_data: u64, result: Result<i32, Errno>) {
         if let Some(fd) = self.targets.remove(&user_data) {
             let before = self.interest(fd);
@@ -121,6 +124,7 @@ impl Epoll {
             .push_back(Completion::last(user_data, result.unwrap_or_else(|it| -it.raw_os_error())));
     }
 
+    /// Waits for readiness as `wait` allows, and attempts the requests of the ready descriptors.
     pub(super) fn turn(&mut self, wait: Wait, buffers: &mut Buffers) -> io::Result<()> {
         let mut limit = Timespec::default();
         if let (Wait::AtMost(time) | Wait::Several { limit: time, .. }, true) =

@@ -13,6 +13,7 @@ use super::epoll::Epoll;
 use super::event::Wait;
 use super::request::{Completion, Request};
 
+/// The kernel interface that executes a ring's requests.
 pub(super) enum Kernel {
     Uring(Box<IoUring>, Enter),
     Epoll(Epoll),
@@ -70,6 +71,7 @@ impl Kernel {
         }
     }
 
+    /// Submits the queued requests, waits as `wait` allows, and collects the completions.
     pub(super) fn turn(
         &mut self,
         wait: Wait,
@@ -100,6 +102,7 @@ impl Kernel {
         }
     }
 
+    /// Returns a descriptor that signals completions. See `DataRing::activity`.
     pub(super) fn activity(&mut self) -> io::Result<OwnedFd> {
         match self {
             Self::Uring(uring, _) => {

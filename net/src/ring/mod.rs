@@ -540,6 +540,7 @@ impl DataRing {
         if connection.closing { self.free_if_idle(id) } else { None }
     }
 
+    /// Frees a closing connection once it has no outstanding operations.
     fn free_if_idle(&mut self, id: ConnectionId) -> Option<Event> {
         let connection = self.connections.get(id).expect("a slot outlives its operations");
         if connection.operations > 0 {
@@ -549,6 +550,7 @@ impl DataRing {
         Some(Event::Closed(id))
     }
 
+    /// Starts a multishot receive on a paused connection.
     fn arm(&mut self, id: ConnectionId) {
         let Some(connection) = self.connections.get(id) else { return };
         assert_eq!(connection.receiving, Receiving::Paused);

@@ -8,6 +8,7 @@ use io_uring::{cqueue, opcode, squeue};
 use super::buffers::GROUP;
 use super::event::Interest;
 
+// An I/O operation that either backend can execute.
 #[derive(Clone, Copy)]
 pub(super) enum Request {
     /// A multishot accept.
@@ -44,6 +45,7 @@ impl Request {
     }
 }
 
+/// A result of a request. A multishot request produces several.
 #[derive(Clone, Copy)]
 pub(super) struct Completion {
     pub(super) user_data: u64,

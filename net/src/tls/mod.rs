@@ -55,6 +55,7 @@ pub struct Identity {
     current: Mutex<Current>,
 }
 
+/// The currently loaded certificate and its reload state.
 #[derive(Debug)]
 struct Current {
     config: Arc<ServerConfig>,
@@ -164,6 +165,7 @@ impl Files {
     }
 }
 
+/// Reads all certificates from a PEM file. Fails if it has none.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let wrong = |problem: String| format!("{}: {problem}", path.display());
     let found = CertificateDer::pem_file_iter(path).map_err(|error| wrong(error.to_string()))?;
@@ -204,6 +206,7 @@ impl Identity {
         Secure::new(self.begin(now).into())
     }
 
+    /// Creates a server connection, first reloading the files if they have changed.
     fn begin(&self, now: Instant) -> ServerConnection {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if now.saturating_duration_since(current.checked_at) >= CHECK_INTERVAL {

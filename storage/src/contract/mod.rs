@@ -96,7 +96,7 @@ const fn delete(key: &[u8], number: u64) -> Mutation<'_> {
 }
 
 fn apply(store: &mut dyn Storage, mutation: &Mutation<'_>, now: WallTime) -> Applied {
-    try_apply(store, mutation, now).expect("the store has no bound")
+    try_apply(store, mutation, now).expect("the store has no memory limit")
 }
 
 /// Applies a mutation, waiting and retrying while the store is busy.
@@ -179,7 +179,7 @@ pub fn wait_for(store: &mut dyn Storage, ticket: Ticket) {
     loop {
         store.turn(Instant::ZERO);
         while let Some((ready, result)) = store.poll_ready() {
-            result.expect("the disk is sound");
+            result.expect("the read must not fail");
             if ready == ticket {
                 return;
             }
@@ -192,7 +192,7 @@ pub fn wait_for(store: &mut dyn Storage, ticket: Ticket) {
 /// Drives the store until every applied mutation is durable.
 pub fn wait_until_durable(store: &mut dyn Storage) {
     while store.durable() < store.appended() {
-        assert!(!store.has_failed(), "the disk is sound");
+        assert!(!store.has_failed(), "the WAL must not fail");
         store.request_commit();
         store.turn(Instant::ZERO);
         std::thread::yield_now();

@@ -65,6 +65,7 @@ pub(super) enum ManifestError {
     Damage(String),
 }
 
+/// The one field that every format version has. It is parsed before the rest of the file.
 #[derive(Deserialize)]
 struct FormatHeader {
     format: u64,
@@ -104,6 +105,7 @@ impl Manifest {
             .map_or(Ok(manifest), |problem| Err(ManifestError::Damage(problem.to_owned())))
     }
 
+    /// Returns a description of the first invalid field, or `None` if all fields are valid.
     fn problem(&self) -> Option<&'static str> {
         let is_id = self.id.len() == ID_DIGITS && self.id.bytes().all(|it| it.is_ascii_hexdigit());
         match () {

@@ -343,6 +343,7 @@ impl Directory {
         self.path.join(SNAPSHOTS)
     }
 
+    /// Verifies that the directory of every shard exists, and returns the opened directory.
     fn check(path: &Path, manifest: Manifest, lock: Option<Lock>) -> Result<Self, DirectoryError> {
         for index in 0..manifest.shards {
             let path = shard(path, index);
@@ -479,6 +480,7 @@ fn is_empty_directory(path: &Path) -> bool {
     std::fs::read_dir(path).is_ok_and(|mut it| it.next().is_none())
 }
 
+/// Returns the sorted names of the entries of a directory.
 fn names(path: &Path) -> Result<Vec<String>, DirectoryError> {
     let mut names = Vec::new();
     for entry in std::fs::read_dir(path).map_err(io("list", path))? {
@@ -497,6 +499,7 @@ fn read_manifest(directory: &Path) -> Result<Option<Manifest>, DirectoryError> {
         .map_err(|problem| problem.of(directory, &directory.join(MANIFEST)))
 }
 
+/// Reads the manifest file without parsing it. Returns `None` if the file does not exist.
 fn manifest_text(directory: &Path) -> Result<Option<Vec<u8>>, DirectoryError> {
     let path = directory.join(MANIFEST);
     let mut text = Vec::new();
@@ -538,11 +541,13 @@ fn shard_name(index: u16) -> String {
     format!("{SHARD_PREFIX}{index:04}")
 }
 
+/// Returns a function that wraps an I/O error with the failed operation and its path.
 fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DirectoryError {
     let path = path.to_owned();
     move |reason| DirectoryError::Io { doing, path, reason }
 }
 
+/// Describes the holder of a directory's lock, for use in an error message.
 fn holder(process: Option<u32>) -> String {
     match process {
         // Processes in different containers often have the same id.
@@ -554,6 +559,7 @@ fn holder(process: Option<u32>) -> String {
     }
 }
 
+/// Returns advice to append to the message of an I/O error, or an empty string.
 fn remedy(reason: &io::Error) -> &'static str {
     match reason.kind() {
         ErrorKind::PermissionDenied => "; grant this user read and write permission",

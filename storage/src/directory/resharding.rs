@@ -14,7 +14,9 @@ use super::{
     sync_directory,
 };
 
+/// Name of the new data directory while it is being filled (step 1).
 const IN_PROGRESS: &str = "resharding";
+/// Name of the new data directory once it is complete (step 2).
 const COMPLETE: &str = "resharded";
 
 impl Directory {
@@ -78,6 +80,7 @@ fn rename(from: &Path, to: &Path) -> Result<(), DirectoryError> {
     std::fs::rename(from, to).map_err(io("create", to))
 }
 
+/// Removes a directory and its contents, if it exists.
 fn remove(path: &Path) -> Result<(), DirectoryError> {
     match path
         .try_exists()

@@ -157,6 +157,7 @@ pub struct SnapshotInfo {
     pub part: Option<Part>,
 }
 
+/// The contents of the `SNAPSHOT` file.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct FileList {
@@ -224,6 +225,7 @@ impl Directory {
         }
     }
 
+    /// Links the segments into the directory `partial`, writes its metadata files, and syncs it.
     fn fill(
         &self,
         partial: &Path,
@@ -370,6 +372,7 @@ impl FileList {
         }
     }
 
+    /// Returns the metadata of the snapshot.
     pub(super) fn note(&self) -> SnapshotInfo {
         let files = || self.shards.iter().flat_map(|shard| &shard.files);
         SnapshotInfo {
@@ -383,6 +386,7 @@ impl FileList {
 }
 
 impl ListedFile {
+    /// Checks that the file exists in the directory `shard` and has the listed size.
     fn verify_size(&self, shard: &Path) -> Result<(), DirectoryError> {
         let path = shard.join(&self.name);
         match path.metadata() {

@@ -21,6 +21,7 @@ pub struct Wakeup {
     port: IoPort,
     inbox: Inbox,
     descriptor: Rc<OwnedFd>,
+    // True if a signal will wake the core.
     is_armed: bool,
 }
 

@@ -103,6 +103,7 @@ impl Samples {
         }
     }
 
+    /// Picks the method with the lower median latency, preferring write-through if they are close.
     fn choose(mut self) -> ProbeResult {
         let dsync = median(&mut self.dsync);
         let fdatasync = median(&mut self.fdatasync);

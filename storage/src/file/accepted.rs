@@ -43,6 +43,7 @@ pub(super) struct Visit {
 }
 
 impl<D: Disk> FileStorage<D> {
+    /// Returns the accepted record of a key, without reading from disk.
     pub(super) fn find_accepted(&self, token: Token, key: &[u8]) -> Accepted<'_> {
         let key_id = self.key_id(token, key);
         let Some(known) = self.index.find(key_id) else { return Accepted::Nothing };
@@ -65,6 +66,7 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
+    /// Appends a promise record to the WAL.
     pub(super) fn append_promise(&mut self, through: Version) -> Result<(), Error> {
         let mutation = Mutation::new(b"", None, through);
         // Deletions, which free space, also need promises.

@@ -27,12 +27,14 @@ use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, zeroed};
 
 const MAGIC: u64 = u64::from_le_bytes(*b"GridKVcp");
 const HEAD_BYTES: usize = 104;
+/// Size of the metadata of one sealed file in the body.
 const LINE_BYTES: usize = 40;
 /// Bytes per write.
 const PIECE_BYTES: usize = 4 << 20;
 /// Bytes per read. Small enough that the data is still in the CPU cache when it is processed.
 const READ_BYTES: usize = 512 << 10;
 
+/// The first block of a checkpoint. See the module documentation for its layout.
 struct Head {
     /// The highest segment at the time of the checkpoint.
     segment_max: SegmentId,
@@ -82,6 +84,7 @@ impl Head {
     }
 }
 
+/// Appends the metadata of a sealed file to the body of a checkpoint.
 fn encode_line(number: u32, file: &File, out: &mut Vec<u8>) {
     out.extend_from_slice(&number.to_le_bytes());
     out.extend_from_slice(&file.id.0.to_le_bytes());

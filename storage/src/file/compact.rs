@@ -73,6 +73,7 @@ const BATCH_LEN: usize = 16;
 /// Bytes that clients may write before they are throttled.
 const CREDIT_BYTES: u64 = 1 << 20;
 
+/// The state of a store's compaction.
 #[derive(Default)]
 pub(super) struct Compaction {
     work: Option<Work>,
@@ -99,6 +100,7 @@ pub(super) struct Compaction {
     emptied: Vec<(FileId, LogPosition)>,
 }
 
+/// The progress of compacting one segment.
 struct Work {
     file: FileId,
     id: SegmentId,
@@ -555,6 +557,7 @@ impl<D: Disk> FileStorage<D> {
         work.stage = Stage::Done;
     }
 
+    /// Copies a record if it is live, or a tombstone if it may still shadow an older record.
     fn move_record(&mut self, work: &Work, record: &Record<'_>, offset: u32) -> CopyOutcome {
         if record.header.kind == Kind::Promise {
             // The header that frees this file carries the promise, as do all later headers.

@@ -54,6 +54,7 @@ impl Contents {
         }
     }
 
+    /// Returns the number of chunks that are full.
     fn full_count(&self) -> usize {
         let is_last_full = self.pieces.back().is_some_and(|it| it.len() == self.piece_bytes);
         self.pieces.len().saturating_sub(usize::from(!is_last_full))

@@ -115,6 +115,7 @@ const _: () = assert!(SEGMENT_HEADER_BYTES <= BLOCK_BYTES);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SegmentId(pub(crate) u32);
 
+/// The type of a WAL record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A value of a key.
@@ -188,6 +189,7 @@ const fn mix(segment: SegmentId) -> u64 {
     (segment.0 as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
+/// Returns the checksum of `bytes`, salted with the segment number.
 pub(in crate::file) fn checksum(bytes: &[u8], segment: SegmentId) -> u64 {
     xxh3_64(bytes) ^ mix(segment)
 }
@@ -221,6 +223,7 @@ pub(crate) const fn contents_bytes(count: usize) -> usize {
     (count * ENTRY_BYTES + TRAILER_BYTES).next_multiple_of(BLOCK_BYTES)
 }
 
+/// The header of a WAL file. See the module documentation for its layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentHeader {
     /// `None` if the file is free, regardless of its other contents.
@@ -229,6 +232,7 @@ pub(crate) struct SegmentHeader {
     pub(crate) version_max: Version,
     /// Keys without a record have no version above this one.
     pub(crate) floor: Version,
+    /// The highest promise so far.
     pub(crate) promised: Version,
     /// Id of the hash key with which the tokens in the table of contents were computed.
     pub(crate) token_key: u64,
@@ -318,6 +322,7 @@ pub(in crate::file) fn version_at(bytes: &[u8], at: usize) -> Version {
     Version { timestamp: Timestamp(u64_at(bytes, at)), node: NodeId(u16_at(bytes, at + 8)) }
 }
 
+/// The header of a group commit. See the module documentation for its layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CommitHeader {
     /// Zero-based number of the commit within its segment.
@@ -394,6 +399,7 @@ pub(crate) struct RecordHeader {
     pub(crate) origin: SegmentId,
 }
 
+/// Number of bits of a record's second header field that hold the archive length.
 const ARCHIVE_BITS: u32 = 28;
 const ARCHIVE_MASK: u32 = (1 << ARCHIVE_BITS) - 1;
 /// Mask for the kind, which occupies the three bits above the archive length.
@@ -438,6 +444,7 @@ fn record_checksum(bytes: &[u8], segment: SegmentId) -> u32 {
     checksum(bytes, segment) as u32
 }
 
+/// A parsed WAL record.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Record<'a> {
     /// The fields other than the mutation.
@@ -515,10 +522,12 @@ pub(crate) struct Entry {
     pub(crate) payload_bytes: u32,
 }
 
+/// Number of bits of an entry's size field that hold the payload size. The kind follows them.
 const PAYLOAD_BITS: u32 = 28;
 /// Number of bits of a key's second hash that an entry stores.
 pub(crate) const FINGERPRINT_BITS: u32 = 28;
 const PAYLOAD_MASK: u32 = (1 << PAYLOAD_BITS) - 1;
+/// Flag for an entry whose record has an expiry.
 const HAS_EXPIRY: u32 = 1 << 31;
 
 /// Largest payload size that an entry can represent.

@@ -257,6 +257,8 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
+    /// Appends a mutation that has passed the version check, and updates the cache and the index.
+    /// Returns the key's previous index entry.
     fn apply_won(
         &mut self,
         key_id: KeyId,
@@ -331,6 +333,7 @@ impl<D: Disk> FileStorage<D> {
         Ok(location)
     }
 
+    /// Converts the WAL's rejection of a record into the error for the caller.
     fn refused(&mut self, refusal: Refusal, priority: Priority) -> Error {
         match refusal {
             Refusal::Busy => Error::Busy(self.reads.wait_for_space()),
@@ -521,6 +524,7 @@ impl<D: Disk> FileStorage<D> {
     }
 }
 
+/// Returns true if the expiry has passed.
 fn is_past(expires_at: Option<WallTime>, now: WallTime) -> bool {
     expires_at.is_some_and(|at| at <= now)
 }

@@ -108,6 +108,7 @@ pub enum OfflineError {
     },
 }
 
+/// Returns the settings of a store that is opened offline.
 fn setup(directory: &Directory, path: &Path) -> Setup {
     Setup {
         cache_bytes_max: CACHE_BYTES,
@@ -221,6 +222,7 @@ impl<D: Disk> FileStorage<D> {
         files.into_iter().map(|(_, file)| file).collect()
     }
 
+    /// Scans one file and adds its record count and any damage to the report.
     pub(super) fn check_file(
         &mut self,
         file: FileId,
@@ -536,6 +538,7 @@ struct Deleted {
 }
 
 impl Deleted {
+    /// Returns true if a deletion or a flush supersedes the mutation.
     fn covers(&self, mutation: &Mutation<'_>) -> bool {
         let deleted = self.keys.get(mutation.key).copied().unwrap_or_default();
         mutation.version <= deleted.max(self.cleared)
@@ -605,6 +608,7 @@ impl Target {
         self.append(&mut |store| store.promise(through))
     }
 
+    /// Calls `append`, waiting and retrying while the store is busy.
     fn append(
         &mut self,
         append: &mut dyn FnMut(&mut FileStorage<DirectDisk>) -> Result<(), Error>,

@@ -92,6 +92,7 @@ impl PurgeMap {
         location < self.latest && location < self.location_at(token)
     }
 
+    /// Returns the location before which the records of a token are purged.
     fn location_at(&self, token: Token) -> LogLocation {
         let step = self.steps.range(..=token).next_back();
         step.map(|(_, location)| *location).unwrap_or_default()

@@ -14,6 +14,7 @@ const AHEAD_BYTES: usize = 4 << 20;
 /// size.
 pub(super) type ByteRange = (FileId, u64, usize);
 
+/// Reads a list of byte ranges in order, keeping several reads in flight.
 pub(super) struct ReadAhead {
     /// Ranges whose reads have not been submitted yet.
     extents: vec::IntoIter<ByteRange>,

@@ -60,6 +60,7 @@ struct Reading {
     needs_value: bool,
 }
 
+/// The state of a ticket, from the start of its reads until it is released.
 #[derive(Default)]
 struct Pending {
     /// Number of reads still in flight.
@@ -170,6 +171,7 @@ impl<D: Disk> FileStorage<D> {
         ticket
     }
 
+    /// Loads a record from the WAL's write buffers. Returns false if it is not there.
     fn load_staged(&mut self, key_id: KeyId, known: &Indexed, ticket: Ticket) -> bool {
         let Some(staged) = self.log.staged(known.location) else { return false };
         let mut bytes = Buffer::new();
@@ -195,7 +197,7 @@ impl<D: Disk> FileStorage<D> {
         self.log.file_mut(file).reader_count += 1;
         let id = self.log.disk.start(Op::Read { file, offset, buffer });
         self.reads.count += 1;
-        self.reads.pending.get_mut(&ticket).expect("the ticket is open").left += 1;
+        self.reads.pending.get_mut(&ticket).expect("the ticket has not been released").left += 1;
         self.reads.reading.insert(id, Reading { key_id, known, ticket, start, needs_value });
     }
 
@@ -278,6 +280,7 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
+    /// Records that the record at `location` is corrupt, and returns the error for the reader.
     pub(super) fn damaged(&mut self, location: Location) -> ReadError {
         let file = self.log.disk.name(location.file);
         let offset = u64::from(location.offset);
@@ -292,6 +295,7 @@ impl<D: Disk> FileStorage<D> {
         ReadError::Damaged { file, offset }
     }
 
+    /// Counts and logs a failed read, and returns the error for the reader.
     pub(super) fn unreadable(&mut self, location: Location, error: &std::io::Error) -> ReadError {
         let file = self.log.disk.name(location.file);
         let offset = u64::from(location.offset);
@@ -315,7 +319,7 @@ impl<D: Disk> FileStorage<D> {
             *entry = Loaded { user_count: entry.user_count, ..loaded };
         }
         entry.user_count += 1;
-        self.reads.pending.get_mut(&ticket).expect("the ticket is open").key_ids.push(key_id);
+        self.reads.pending.get_mut(&ticket).expect("the ticket has not been released").key_ids.push(key_id);
     }
 
     /// Makes a ticket ready if all its reads have completed.
@@ -383,6 +387,7 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
+    /// Offers a loaded record to the cache, unless it is a tombstone or has expired.
     fn keep_loaded(&mut self, loaded: &Loaded) {
         let now: WallTime = self.now;
         if let Some(record) = loaded.record() {
@@ -399,6 +404,7 @@ impl<D: Disk> FileStorage<D> {
     }
 }
 
+/// The result of verifying the bytes read for a record.
 enum Verdict {
     /// The record, or at least its key, is valid.
     Good {

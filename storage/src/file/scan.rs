@@ -109,6 +109,7 @@ pub(super) fn scan_records(
     }
 }
 
+/// Adds the valid records and the holes of the commit at `commit_at` to the scan.
 fn scan_commit(
     segment: SegmentId,
     bytes: &[u8],

@@ -38,6 +38,7 @@ const CHUNK_BYTES: usize = 128 << 10;
 /// When it has nothing to read, the scrub checks again this many times per interval.
 const IDLE_CHECKS_PER_INTERVAL: u32 = 64;
 
+/// The state of a store's scrub.
 pub(super) struct Scrub {
     /// Duration of one pass over all data. Zero disables the scrub.
     interval: Duration,
@@ -50,6 +51,7 @@ pub(super) struct Scrub {
     pub(super) verified_bytes: u64,
 }
 
+/// The progress of scrubbing one file.
 #[derive(Clone, Copy, Debug)]
 struct Work {
     file: FileId,
@@ -66,6 +68,7 @@ enum Next {
     Records { from: u64 },
 }
 
+/// The scrub's read in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reading {
     Commits(OpId),

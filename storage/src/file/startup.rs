@@ -15,6 +15,7 @@ use crate::disk::{BLOCK_BYTES, Disk, FileId, Op, is_out_of_space, zeroed};
 const ZEROS_BYTES: usize = 1 << 20;
 
 impl<D: Disk> FileStorage<D> {
+    /// Drives the WAL, blocking the caller, until `is_over` returns true.
     pub(super) fn run_until(
         &mut self,
         is_over: impl Fn(&Log<D>) -> bool,

@@ -27,6 +27,7 @@ const LOADED_BYTES_MAX: usize = 64 << 20;
 const DRAWS_KEPT_MAX: usize = 255;
 
 impl<D: Disk> FileStorage<D> {
+    /// Rejects a mutation whose key or value is too long, or that does not fit into a segment.
     fn check_size(&self, mutation: &Mutation<'_>) -> Result<(), Error> {
         let (key_bytes, value_bytes) = (mutation.key.len(), mutation.value.map_or(0, <[u8]>::len));
         let is_large = key_bytes > KEY_LEN_MAX || value_bytes > VALUE_LEN_MAX;

@@ -87,6 +87,7 @@ impl Head {
     }
 }
 
+/// Reads the header and the trailer of every file. The segments are returned in WAL order.
 pub(super) fn survey<D: Disk>(disk: &mut D, segment_bytes: usize) -> Result<Survey, OpenFailure> {
     let mut survey = Survey::default();
     for (file, bytes) in disk.files() {
@@ -106,6 +107,7 @@ pub(super) fn survey<D: Disk>(disk: &mut D, segment_bytes: usize) -> Result<Surv
 }
 
 impl Survey {
+    /// Classifies one file and adds it to the survey.
     fn take<D: Disk>(
         &mut self,
         disk: &mut D,
@@ -197,6 +199,7 @@ impl Survey {
     }
 }
 
+/// Describes damage to a file's header: to both copies if `bytes` spans both, otherwise to one.
 pub(super) fn header_damage(file: String, segment: Option<SegmentId>, bytes: usize) -> Damage {
     Damage {
         file,

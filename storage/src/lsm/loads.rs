@@ -28,6 +28,7 @@ pub(super) struct TicketState {
     blocks: Option<(Token, bool)>,
 }
 
+/// The tickets of a store, and the reads that they wait for.
 #[derive(Debug, Default)]
 pub(super) struct Loads {
     last: u64,
@@ -116,6 +117,7 @@ impl Loads {
         self.held.values().any(|held| held.blocks == Some((from, true)))
     }
 
+    /// Returns true if a read of the key is in flight.
     pub(super) fn is_read(&self, token: Token, key: &[u8]) -> bool {
         !self.reading.is_empty() && self.reading.contains_key(&(token, key.into()))
     }
@@ -140,6 +142,7 @@ impl Loads {
         pin_count
     }
 
+    /// Handles the completion of a block fetch for a scan.
     pub(super) fn on_cached(&mut self, ticket: Ticket, result: Result<(), ReadError>) {
         if let Some(held) = self.held.get_mut(&ticket) {
             held.blocks = held.blocks.map(|(from, _)| (from, true));

@@ -397,6 +397,7 @@ impl LsmStorage {
         Ok(())
     }
 
+    /// Sends the pending batch, or a requested sync, to the writer thread unless it is busy.
     fn send_batch(&mut self) {
         if self.is_writing || self.has_failed {
             return;
@@ -442,6 +443,7 @@ impl LsmStorage {
         }
     }
 
+    /// Handles one completion from a background thread.
     fn on_done(&mut self, done: Completion) {
         self.loads.note(&done);
         match done {
@@ -477,6 +479,7 @@ impl LsmStorage {
         }
     }
 
+    /// Records that the trees have all writes up to `through`, and wakes their waiters.
     fn on_written(&mut self, through: LogPosition, is_durable: bool) {
         if is_durable {
             self.durable = self.durable.max(through);
@@ -496,6 +499,7 @@ impl LsmStorage {
         self.send_listings();
     }
 
+    /// Counts and logs a failed read, and returns the error for the reader.
     fn read_error(&mut self, error: &fjall::Error) -> ReadError {
         self.counters.read_error_count += 1;
         tracing::error!(directory = %self.directory.display(), %error, "cannot read a record");

@@ -1,7 +1,8 @@
 //! Range scans in key order.
 //!
 //! ```text
-//!   walk_range --> wait until the trees have all earlier writes --> a reader lists keys --> walk_range again: visit
+//!   walk_range --> wait until the trees have all earlier writes --> a reader lists the keys
+//!              --> walk_range again: visit them
 //! ```
 //!
 //! Writes that exist only in memory are not ordered by key, so a range scan first waits for them to
@@ -52,6 +53,7 @@ pub(super) struct Listings {
 }
 
 impl Listings {
+    /// Stores the result of a query, unless its ticket has been released.
     pub(super) fn end(&mut self, ticket: Ticket, listing: Listing) {
         if let Some((_, answer)) = self.by_ticket.get_mut(&ticket) {
             *answer = Some(listing);
@@ -71,6 +73,7 @@ impl Listings {
 }
 
 impl LsmStorage {
+    /// Performs one step of a range scan. See `Keyspace::walk_range`.
     pub(super) fn scan_names(
         &mut self,
         range: &KeyRange,
@@ -100,6 +103,7 @@ impl LsmStorage {
         Step::Done(listing.next.clone())
     }
 
+    /// Queues a query for the next keys of a range, and returns its ticket.
     fn list(&mut self, range: &KeyRange, budget: usize) -> Ticket {
         let ticket = self.loads.wait_for_listing();
         let query = Query {
@@ -177,7 +181,8 @@ impl Query {
     }
 }
 
-/// The smallest keys, in order, among those that share their first [`record::LONG_PREFIX_BYTES`] bytes.
+/// The smallest keys, in order, among those that share their first [`record::LONG_PREFIX_BYTES`]
+/// bytes.
 #[derive(Default)]
 struct PrefixGroup(BTreeMap<Box<[u8]>, Option<WallTime>>);
 

@@ -43,6 +43,7 @@ impl Entry {
 /// The entries of one token, almost always exactly one.
 type Entries = SmallVec<[Entry; 1]>;
 
+/// The resident entries of a store, ordered by token.
 #[derive(Debug, Default)]
 pub(super) struct Resident {
     by_token: BTreeMap<Token, Entries>,
@@ -79,6 +80,7 @@ impl Resident {
         self.by_token.range(tokens).map(|(token, entries)| (*token, &entries[..]))
     }
 
+    /// Returns the entry of a key, creating it if necessary, and the counter of resident bytes.
     fn entry(&mut self, token: Token, key: &[u8]) -> (&mut Entry, &mut u64) {
         let entries = self.by_token.entry(token).or_default();
         let at = entries.iter().position(|entry| *entry.key == *key).unwrap_or_else(|| {

@@ -548,6 +548,8 @@ impl LsmStorage {
         self.draws.push_front(draw);
     }
 
+    /// Starts reading the keys that are not being read already, and returns a ticket for all of
+    /// them.
     fn read_all(&mut self, names: Vec<Name>) -> Ticket {
         let (ticket, new) = self.loads.wait_for(names);
         for (token, key) in new {
@@ -558,6 +560,7 @@ impl LsmStorage {
         ticket
     }
 
+    /// Handles the completion of a record read, pinning the key for the tickets that wait for it.
     pub(super) fn on_read(
         &mut self,
         token: Token,
@@ -577,6 +580,7 @@ impl LsmStorage {
         }
     }
 
+    /// Makes a record that was read resident, with `count` pins. A cleared record counts as absent.
     fn pin(&mut self, token: Token, key: &[u8], stored: Option<Stored>, count: u32) {
         let known = stored.as_ref().map(|stored| stored.known(key.len()));
         let removed = known.filter(|known| known.version <= self.state.cleared);

@@ -2,8 +2,8 @@
 //! that may be slow.
 //!
 //! ```text
-//!   core  --- Job --------->  writer, one per store: writes batches in order, with the configured durability
-//!         --- ReadRequest ->  readers, a pool per node: read records, and the blocks that a scan will need
+//!   core  --- Job --------->  writer, one per store: writes batches in order, and syncs them
+//!         --- ReadRequest ->  readers, a pool per node: read records, and blocks for scans
 //!         <-- Completion ---  followed by a wakeup of the core
 //! ```
 //!
@@ -330,6 +330,7 @@ impl Writer {
     }
 }
 
+/// The state of a writer thread.
 struct Writing {
     trees: Trees,
     replies: ReplySender,
@@ -470,6 +471,7 @@ impl Readers {
     }
 }
 
+/// Executes a read request. Blocks the caller.
 fn fetch(trees: &Trees, request: ReadRequest) -> Completion {
     match request {
         ReadRequest::Record { token, key, tree_key } => {

@@ -44,6 +44,7 @@ const ENTRY_WORDS_MAX: usize = 32 << 10;
 /// invalidated for readers.
 const STRIDE_WORDS_MAX: usize = 4 << 10;
 
+/// The dimensions of an index: words in the log, buckets, and slots in the sample ring.
 #[derive(Clone, Copy)]
 pub(super) struct Shape {
     pub(super) word_count: usize,
@@ -55,6 +56,7 @@ pub(super) struct Shape {
 #[repr(align(128))]
 struct Padded(AtomicU64);
 
+/// The memory shared by the writer and all readers.
 struct Shared {
     words: Words,
     /// The number of words, rounded up to a power of two.
@@ -112,9 +114,11 @@ pub struct ReadIndex {
     oldest: u64,
     /// True if new entries overwrite live ones.
     is_full: bool,
+    // The bucket whose dead slots were most recently turned into ghosts.
     swept_bucket: usize,
     /// The way at which the search for a victim starts, like a clock hand.
     hand: usize,
+    // Number of samples that had been reported when the core last collected them.
     taken_count: u64,
 }
 

@@ -15,6 +15,7 @@ pub(super) struct Words {
     count: usize,
 }
 
+/// Maps `count` zeroed words. Aborts the process if the kernel refuses the mapping.
 pub(super) fn zeros(count: usize) -> Words {
     let layout = Layout::array::<AtomicU64>(count).expect("an index fits the address space");
     let (access, flags) =

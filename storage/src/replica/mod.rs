@@ -56,6 +56,7 @@ pub struct Response<S> {
     pub record: Option<AlignedVec>,
 }
 
+/// A request that is waiting for the store.
 struct Message<S> {
     source: S,
     ask: PeerRequest,
@@ -79,7 +80,9 @@ pub struct Replicated<S> {
     store_durability: Durability,
     /// WAL position of the most recent promise watermark.
     promise_at: LogPosition,
+    // The waiting messages of each token.
     queues: BTreeMap<Token, Queue<S>>,
+    // The token whose queue waits for each ticket.
     tickets: BTreeMap<Ticket, Token>,
     waiting_count: usize,
     waiting_bytes: usize,
@@ -468,6 +471,7 @@ impl<S> Replicated<S> {
         self.replies.push_back(Response { source: message.source, token, reply, record: None });
     }
 
+    /// Registers the ticket that a token's queue waits for, starting a read if one is needed.
     fn wait(&mut self, token: Token, wait_reason: WaitReason) {
         let ticket = match wait_reason {
             WaitReason::Ticket(ticket) => ticket,

@@ -59,6 +59,7 @@ pub(super) struct View<'a> {
 }
 
 impl View<'_> {
+    /// Converts a store error for the replica, and records what a busy store is waiting for.
     fn refused(&mut self, error: Error) -> Unready {
         Unready::Refused(match error {
             Error::Busy(ticket) => {

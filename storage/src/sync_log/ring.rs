@@ -79,6 +79,7 @@ pub enum Read {
     },
 }
 
+/// The memory shared by the writer and all readers.
 struct Shared {
     words: Box<[AtomicU64]>,
     starts: Box<[AtomicU64]>,
@@ -266,6 +267,7 @@ const fn unpack(start: u64) -> (u64, usize) {
     (start >> UNUSED_BITS, (start & (WORD_BYTES as u64 - 1)) as usize)
 }
 
+/// Appends the bytes of `words` to a buffer.
 fn copy(words: &[AtomicU64], into: &mut AlignedVec) {
     let mut chunk = [0; CHUNK_WORDS * WORD_BYTES];
     for words in words.chunks(CHUNK_WORDS) {

@@ -66,6 +66,7 @@ fn words(units: Range<usize>) -> impl DoubleEndedIterator<Item = (usize, u64)> {
     })
 }
 
+// Maps a chunk of `unit_count` units. Aborts the process if the kernel refuses the mapping.
 impl Chunk {
     fn map(unit_count: usize) -> Self {
         let bytes = unit_count * UNIT_BYTES;
@@ -113,6 +114,7 @@ impl Chunk {
         }
     }
 
+    /// Returns the highest resident unit within `units`.
     fn last_resident(&self, units: Range<usize>) -> Option<usize> {
         words(units).rev().find_map(|(word, mask)| {
             Some(word * 64 + (self.resident[word] & mask).checked_ilog2()? as usize)
@@ -225,6 +227,7 @@ impl Arena {
         self.add_free(at, len);
     }
 
+    /// Maps a chunk of at least `count` units, and returns its only extent, which is free.
     fn add_chunk(&mut self, count: usize) -> Position {
         let least = if self.chunks.is_empty() { HUGE_PAGE_UNITS } else { CHUNK_UNITS };
         let unit_count =
@@ -255,6 +258,7 @@ impl Arena {
         self.resident_count * UNIT_BYTES
     }
 
+    /// Returns the number of resident units beyond the budget.
     const fn excess_count(&self) -> usize {
         let budget = self.used_count + self.used_count / SPARE_DIVISOR + SPARE_UNITS;
         self.resident_count.saturating_sub(budget)

@@ -174,6 +174,7 @@ impl Table {
         Some(SlotRef::new(index, cell, slot))
     }
 
+    /// Looks up an item by its token alone.
     pub(crate) fn find_token(&self, token: Token) -> Option<SlotRef> {
         self.find_where(token, |slot| self.token_of(self.items.heap.item(slot)) == token)
     }
@@ -206,6 +207,7 @@ impl Table {
         self.items.heap.item(place.slot)
     }
 
+    /// Returns the access stamp of an item. See `stamp_at`.
     pub(crate) const fn stamp(place: SlotRef) -> u16 {
         place.slot.stamp()
     }
@@ -234,6 +236,7 @@ impl Table {
         segment.insert(position, Tag::of(token.0), slot, heap);
     }
 
+    /// Splits or grows the segment for `position`, so that it has space for another item.
     fn ensure_capacity(&mut self, position: u64) {
         let index = self.directory.index_of(position);
         if splits(self.directory.segment(index)) {
@@ -310,6 +313,7 @@ impl Table {
         self.compact(STEPS_PER_REMOVAL);
     }
 
+    /// Removes an item. Invalidates all slot references, because other items may move.
     pub(crate) fn remove(&mut self, place: SlotRef) {
         let segment = self.directory.segment_mut(place.segment());
         self.array_bytes -= segment.array_bytes();
@@ -353,6 +357,7 @@ impl Table {
         self.items.heap.resident_bytes() as u64 - self.totals.item_bytes
     }
 
+    /// Moves the item in `cell` into a hole, and updates its index slot.
     fn move_item(&mut self, cell: u32) {
         let token = self.token_of(self.items.heap.item_to_move(cell));
         let place = self.find_where(token, |slot| Heap::is_in(slot, cell));

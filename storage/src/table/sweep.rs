@@ -122,6 +122,7 @@ impl Table {
 }
 
 impl Sweep {
+    /// Starts the sweep of a segment, first clamping its access stamps if that is due.
     fn enter(&mut self, segment: &mut Segment, allowance: &mut Allowance, now: WallTime) {
         allowance.spend(1);
         if segment.sweep_stamps(now) {

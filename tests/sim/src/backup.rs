@@ -104,7 +104,7 @@ impl World {
         let wall = wall.unwrap_or(WallTime::EPOCH);
         let cut = Timestamp::last_of(wall + self.options.drift_max + ASKED_WITHIN);
         for node in &mut self.nodes {
-            let process = node.process.as_mut().expect("it was looked at");
+            let process = node.process.as_mut().expect("all nodes are running");
             process.stores_mut().into_iter().for_each(|(_, store)| store.pin());
         }
         let flushes = self.running().filter_map(|(_, process)| Some(process.topology()?.cleared()));
@@ -134,6 +134,8 @@ impl World {
         }
     }
 
+    /// Advances the backup in progress on every node. Abandons the backup if a node has stopped or
+    /// the membership has changed.
     pub(super) fn advance_backup(&mut self) {
         let Some(mut backup) = self.backups.in_progress.take() else { return };
         let is_same = self.nodes.iter().map(|it| it.run).eq(backup.runs.iter().copied())
@@ -213,7 +215,7 @@ pub(super) fn copy_files(disk: &SimulatedDisk, names: &[String]) -> SimulatedDis
     let copy = SimulatedDisk::new(0, Faults::NONE);
     for (file, _) in disk.files() {
         if names.contains(&file.name()) {
-            copy.put(file, disk.bytes(file).expect("it is listed"));
+            copy.put(file, disk.bytes(file).expect("a listed file exists"));
         }
     }
     copy

@@ -286,7 +286,7 @@ impl World {
         let at = asked[self.trouble.rng.usize(..asked.len())];
         let now = self.node_now(at);
         let accepts_loss = !self.options.is_within_tolerance;
-        self.nodes[at].process.as_mut().expect("it runs").order(now, change, accepts_loss);
+        self.nodes[at].process.as_mut().expect("the node is running").order(now, change, accepts_loss);
         self.run_iteration(at);
     }
 

@@ -114,6 +114,7 @@ impl Clients {
         value
     }
 
+    /// Draws the kind of the next operation on a key of this class.
     fn kind(&mut self, class: Class) -> Kind {
         let percent = self.rng.u8(..100);
         match class {
@@ -146,6 +147,7 @@ impl Clients {
         }
     }
 
+    /// Draws the consistency level of an operation.
     fn level(&mut self, class: Class, kind: Kind, replica_count: u8) -> Level {
         let is_weak =
             class == Class::Mixed || (kind == Kind::Read && self.rng.u8(..100) < self.weak_percent);
@@ -161,6 +163,7 @@ impl Clients {
         }
     }
 
+    /// Draws a client's next operation. Keys with low indices are chosen more often.
     fn draw(&mut self, client: usize, options: &Options, wall: WallTime) -> Operation {
         let count = self.classes.len();
         let key = self.rng.usize(..count).min(self.rng.usize(..count));
@@ -199,6 +202,7 @@ impl Clients {
 }
 
 impl World {
+    /// Starts all clients and the background scan.
     pub(super) fn begin_clients(&mut self) {
         self.clients.is_on = true;
         self.after(Duration::ZERO, Event::Scan);
@@ -208,6 +212,7 @@ impl World {
         }
     }
 
+    /// Starts a client's next operation, possibly after moving the client to another node.
     pub(super) fn on_client(&mut self, client: usize) {
         let is_enough = self.clients.is_enough(&self.ledger);
         // The final checks do not belong to any client.
@@ -275,7 +280,7 @@ impl World {
         } else {
             Vec::new()
         };
-        let process = self.nodes[node].process.as_mut().expect("it runs");
+        let process = self.nodes[node].process.as_mut().expect("the node is running");
         let (tag, level) = (index as u64, operation.level);
         let is_begun = match operation.kind {
             Kind::Read => {

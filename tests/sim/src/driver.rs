@@ -350,8 +350,8 @@ impl Core {
     /// Panics if the command is not a single-key command.
     #[must_use]
     pub(crate) fn request(&mut self, tag: u64, words: &[&[u8]], level: Level) -> bool {
-        let command = command_of(words[0], || Some(words[1])).expect("it is a command");
-        assert!(command.can_be_forwarded(words.len()), "it is about one key");
+        let command = command_of(words[0], || Some(words[1])).expect("the command is known");
+        assert!(command.can_be_forwarded(words.len()), "the command must have a single key");
         let token = self.core.shards.token_key().token(words[command.key_of_part()]);
         let reply_slot = ReplySlot { connection: 0, sequence: tag };
         let header = RequestHeader {
@@ -524,8 +524,8 @@ impl Core {
         self.core.shards.set_now(now.wall);
     }
 
-    /// Returns when to call [`Core::run_iteration`] if no event arrives first. Disk deadlines are not
-    /// included.
+    /// Returns when to call [`Core::run_iteration`] if no event arrives first. Disk deadlines are
+    /// not included.
     #[must_use]
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.core.poll_timeout()
@@ -666,7 +666,7 @@ impl Job for SimulatedCall {
 
     fn finish(self: Box<Self>, end: Result<(), Error>) {
         let Self { tag, call, found, version, ended, .. } = *self;
-        let found = end.and_then(|()| found.expect("it has run"));
+        let found = end.and_then(|()| found.expect("a successful job has run"));
         let result = found.map(|found| match call {
             Call::Get => Called::Found(version, found),
             Call::Set { .. } => Called::Written(version),

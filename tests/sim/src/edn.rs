@@ -73,7 +73,7 @@ fn text(operations: &[&Operation]) -> String {
     }
     lines.sort();
     lines.into_iter().fold(String::new(), |mut text, (_, line)| {
-        writeln!(text, "{line}").expect("a text takes all");
+        writeln!(text, "{line}").expect("writing to a String cannot fail");
         text
     })
 }

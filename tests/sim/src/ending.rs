@@ -24,6 +24,7 @@ const INSPECTOR: usize = usize::MAX;
 const TRY_COUNT: usize = 5;
 
 impl World {
+    /// Runs all phases of the simulation, and panics if a property is violated.
     pub(super) fn run(&mut self) {
         for node in 0..self.options.node_count {
             let delay = self.network.up_to(Duration::from_secs(2));
@@ -85,7 +86,7 @@ impl World {
         let took = self.now.saturating_since(started).as_millis();
         self.report.raise("most ms until all is well", u64::try_from(took).unwrap_or(u64::MAX));
         if !check_health {
-            let reason = properties::check_health(self).expect_err("it is not");
+            let reason = properties::check_health(self).expect_err("the cluster is unhealthy");
             panic!("unhealthy {HEALING_MAX:?} after the last fault: {reason}");
         }
     }
@@ -109,7 +110,7 @@ impl World {
         for id in orphans {
             self.trace.say(self.now, || format!("operator removes {id:?}, whose machine is gone"));
             let now = self.node_now(at);
-            let process = self.nodes[at].process.as_mut().expect("it runs");
+            let process = self.nodes[at].process.as_mut().expect("the node is running");
             process.order(now, Change::Remove(id.0), accepts_loss);
             self.run_iteration(at);
             self.abandon_replacement(id);
@@ -192,6 +193,7 @@ impl World {
         self.write_last(&members);
     }
 
+    /// Returns an operation that the simulator issues itself, on behalf of no client.
     pub(super) fn inspection(
         &self,
         node: usize,
@@ -216,6 +218,8 @@ impl World {
         }
     }
 
+    /// Retries an operation through `members` until it succeeds. Panics after `try_count` failed
+    /// attempts, unless a large clock jump or a corrupted sole replica explains the failure.
     pub(super) fn attempt(
         &mut self,
         (members, try_count): (&[usize], usize),
@@ -276,6 +280,7 @@ impl World {
         }
     }
 
+    /// Adds the totals of the run to the report.
     fn account(&mut self) {
         let seconds = self.now.as_nanos() / 1_000_000_000;
         self.report.add("simulated seconds", seconds);

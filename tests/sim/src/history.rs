@@ -144,6 +144,7 @@ impl fmt::Debug for Operation {
     }
 }
 
+// A client operation in the history, with its outcome.
 #[derive(Clone)]
 pub(super) struct Operation {
     pub(super) client: usize,

@@ -154,7 +154,7 @@ impl World {
         };
         let kept = it.kept.as_deref();
         let consensus = Consensus::new(own, kept, seed("cluster"), seed("agreement"), self.now)
-            .expect("what was kept is what was kept");
+            .expect("the persisted state is valid");
         Member::new(now, swim, consensus, member::Config::default())
     }
 
@@ -193,7 +193,7 @@ impl World {
             if ends.1.0 == node {
                 self.break_link(ends, noticed);
             } else if ends.0.0 == node {
-                self.network.links.get_mut(&ends).expect("it is listed").cut_off();
+                self.network.links.get_mut(&ends).expect("the link exists").cut_off();
             }
         }
     }

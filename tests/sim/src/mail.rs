@@ -52,6 +52,7 @@ pub(super) enum MemberUpdate {
     Settled { core: usize, settled: Settled },
 }
 
+/// The inboxes of all cores of a node.
 pub(super) struct Inboxes {
     options: Options,
     rng: Rng,
@@ -106,7 +107,7 @@ impl Inboxes {
         if at > now {
             return None;
         }
-        let (_, item) = self.queues[to][from].pop_front().expect("it was just seen");
+        let (_, item) = self.queues[to][from].pop_front().expect("the queue is not empty");
         Some((to, item))
     }
 

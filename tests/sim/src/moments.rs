@@ -64,7 +64,7 @@ impl World {
                 && self.nodes[to].process.is_some()
                 && !self.nodes[to].is_paused
             {
-                let link = self.network.links.get_mut(&ends).expect("it is listed");
+                let link = self.network.links.get_mut(&ends).expect("the link exists");
                 let generation = link.generation;
                 let Some(sent) = link.lanes[1].frames.pop_front() else { break };
                 self.deliver(ends, 1, generation, &sent);

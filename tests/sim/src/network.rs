@@ -59,6 +59,7 @@ impl Link {
 /// nodes.
 pub(super) const USER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The state of the network: connections, partitions and delays.
 pub(super) struct Network {
     options: Options,
     rng: Rng,

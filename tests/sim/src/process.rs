@@ -225,7 +225,7 @@ impl Process {
     /// Returns the store of the shard that owns a token.
     pub(super) fn store_mut(&mut self, token: Token) -> &mut dyn Storage {
         let core = self.cores.iter().position(|core| core.owns(token));
-        self.core_mut(core.expect("one core has it")).store_mut(token)
+        self.core_mut(core.expect("one core owns the token")).store_mut(token)
     }
 
     /// Returns the index and store of every shard.
@@ -465,8 +465,8 @@ impl Process {
 
     /// Returns the member ID of a node to which a core is sending.
     fn identity_of(&self, core: usize, node: NodeId) -> MemberId {
-        let state = self.cores[core].state().expect("it knows to whom it sends");
-        state.topology.by_node(node).expect("one sends to members").id()
+        let state = self.cores[core].state().expect("a sending core has a topology");
+        state.topology.by_node(node).expect("the receiver is a member").id()
     }
 
     /// Returns `true` unless the core has a different address for the member.

@@ -129,7 +129,7 @@ impl World {
         it.store += 1 << 20;
         let (store, now) = (it.store, self.node_now(node));
         self.report.count("stores that were found to be set back");
-        let process = self.nodes[node].process.as_mut().expect("it was just there");
+        let process = self.nodes[node].process.as_mut().expect("the node is running");
         process.on_member(now, gridkv_cluster::member::Input::DataLossSuspected(store));
     }
 }

@@ -77,7 +77,7 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
     let joins = step(&mut world, count + 1, |world| world.start(count));
     let leaves = step(&mut world, count, |world| {
         let (now, id) = (world.node_now(0), world.nodes[count / 2].id(count / 2));
-        let process = world.nodes[0].process.as_mut().expect("it runs");
+        let process = world.nodes[0].process.as_mut().expect("the node is running");
         process.order(now, Change::Leave(id.0, false), false);
         world.run_iteration(0);
     });
@@ -130,7 +130,7 @@ fn step(world: &mut World, count: usize, begin: impl FnOnce(&mut World)) -> Cost
                     })
             })
     };
-    assert!(world.run_until(LIMIT, is_done), "it never ends: {:?}", world.epochs());
+    assert!(world.run_until(LIMIT, is_done), "the step timed out: {:?}", world.epochs());
     let after = sent(world);
     let difference = |at: usize| (after[at] - before[at]) / count as u64;
     Cost {

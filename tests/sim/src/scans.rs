@@ -26,6 +26,7 @@ pub(super) struct Scan {
     pub(super) shown: Vec<Candidate>,
 }
 
+/// The state of the scanning client.
 pub(super) struct Scans {
     rng: Rng,
     pub(super) done: Vec<Scan>,
@@ -87,6 +88,8 @@ impl World {
         Some((node, ReplicatedStep::by_token(state, quorums, from, budget, |_| true)))
     }
 
+    /// Executes a scan call on `member`. Returns `None` if the member is unreachable or must first
+    /// load data from disk.
     fn answer_scan(&mut self, asker: usize, member: NodeId, call: &Call) -> Option<CallReply> {
         let &Call::Scan { from, to, budget } = call else { unreachable!("scans use tokens") };
         let (node, _) = self.running().find(|(_, process)| process.own() == Some(member))?;

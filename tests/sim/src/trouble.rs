@@ -17,6 +17,7 @@ use super::world::World;
 /// loss.
 const DOOMED_MAX: Duration = Duration::from_secs(45);
 
+// A kind of fault. `Faults` describes each of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     Crash,
@@ -115,6 +116,7 @@ pub(super) enum Heal {
     },
 }
 
+/// The state of fault injection.
 pub(super) struct Trouble {
     pub(super) rng: Rng,
     /// One random stream per kind of fault, so that changing one does not affect the others.
@@ -251,7 +253,7 @@ impl World {
             Fault::Flush if is_up && !self.nodes[node].is_paused => {
                 self.leave_one_uninformed(node);
                 let now = self.node_now(node);
-                let process = self.nodes[node].process.as_mut().expect("it runs");
+                let process = self.nodes[node].process.as_mut().expect("the node is running");
                 process.flush(now);
                 self.run_iteration(node);
             }
@@ -329,6 +331,7 @@ impl World {
         self.after(time, Event::Start(node));
     }
 
+    /// Starts a random partition: symmetric, one-way, or of arbitrary directions between nodes.
     fn partition(&mut self) {
         let count = self.options.node_count;
         let rng = &mut self.trouble.rng;
@@ -401,7 +404,7 @@ impl World {
         }
         let rng = &mut self.trouble.rng;
         let (ends, lane) = (links[rng.usize(..links.len())], rng.usize(..2));
-        let link = self.network.links.get_mut(&ends).expect("it is listed");
+        let link = self.network.links.get_mut(&ends).expect("the link exists");
         link.lanes[lane].is_mute = true;
         let generation = link.generation;
         // The fault lasts at most as long as the kernel waits for an acknowledgement.

@@ -191,7 +191,7 @@ impl World {
     pub(super) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         while self.queue.peek().is_some_and(|it| it.0.at <= end) {
-            let Reverse(Scheduled { at, event, .. }) = self.queue.pop().expect("it was seen");
+            let Reverse(Scheduled { at, event, .. }) = self.queue.pop().expect("the queue is not empty");
             self.now = at;
             self.dispatch(event);
         }
@@ -301,11 +301,12 @@ impl World {
         self.run_iteration(to);
     }
 
+    /// Delivers the frames that have arrived on one lane of a connection.
     fn on_lane(&mut self, ends: (Port, Port), lane: usize, generation: u64) {
         let (from, to) = if lane == 0 { (ends.0.0, ends.1.0) } else { (ends.1.0, ends.0.0) };
         loop {
             let is_cut = self.network.is_cut(from, to);
-            let link = self.network.links.get_mut(&ends).expect("it was made");
+            let link = self.network.links.get_mut(&ends).expect("the link exists");
             if link.generation != generation {
                 return;
             }
@@ -323,7 +324,7 @@ impl World {
                 let (initiator, acceptor) = ends;
                 return self.at(arrives, Event::Lane { initiator, acceptor, lane, generation });
             }
-            let sent = frames.frames.pop_front().expect("there is one");
+            let sent = frames.frames.pop_front().expect("the lane has a frame");
             if self.nodes[to].process.is_none() || self.network.is_damaged() {
                 self.report.count("connections broken");
                 return self.break_link(ends, Duration::from_millis(100));
@@ -373,7 +374,7 @@ impl World {
         self.tap(ends, &frame.messages);
         let now = self.node_now(to);
         let remote = (self.nodes[from].id(from), *wall);
-        let process = self.nodes[to].process.as_mut().expect("it was looked at");
+        let process = self.nodes[to].process.as_mut().expect("the node is running");
         if lane == 0 {
             let way = Route { initiator: ends.0, shard: ends.1.1, generation };
             process.on_asked(now, way, remote, frame);
@@ -433,7 +434,7 @@ impl World {
             return self.after(pause, Event::Connect { initiator, acceptor, generation });
         }
         self.trace.note(self.now, [8, initiator.0 as u64, acceptor.0 as u64]);
-        self.network.links.get_mut(&(initiator, acceptor)).expect("it was made").is_up = true;
+        self.network.links.get_mut(&(initiator, acceptor)).expect("the link exists").is_up = true;
         process.on_link(now, initiator.1, (peer, acceptor.1), true);
         self.run_iteration(initiator.0);
     }
@@ -478,11 +479,12 @@ impl World {
             return self.start_later(node, 2_000);
         }
         it.kept = Some(bytes);
-        let process = it.process.as_mut().expect("it was looked at");
+        let process = it.process.as_mut().expect("the node is running");
         process.on_member(now, member::Input::Persisted);
         self.run_iteration(node);
     }
 
+    /// Executes an effect that a node's process has requested.
     pub(super) fn perform(&mut self, node: usize, now: Now, effect: Effect) {
         match effect {
             Effect::Datagram { to, bytes } => {

@@ -101,7 +101,8 @@ impl Caller {
     }
 }
 
-/// Opens a connection whose reads time out after [`REPLY_TIMEOUT`]. Returns `None` if the node is down.
+/// Opens a connection whose reads time out after [`REPLY_TIMEOUT`]. Returns `None` if the node is
+/// down.
 #[must_use]
 pub fn connect(endpoint: &Endpoint) -> Option<Client> {
     let connection = Client::try_connect(endpoint.address()?).ok()?;

@@ -195,6 +195,7 @@ pub struct DatagramSeal {
     stats: DatagramStats,
 }
 
+/// Replay protection and rate limiting state of an authenticated sender.
 #[derive(Debug)]
 struct KnownSender {
     window: Window,
@@ -423,6 +424,7 @@ impl DatagramSeal {
     }
 }
 
+/// The parsed fields of a signed datagram, not yet verified.
 struct Signed<'a> {
     key: PublicKey,
     sequence: u64,

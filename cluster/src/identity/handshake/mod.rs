@@ -45,6 +45,7 @@ use super::trust::{Mode, Security};
 use super::{Local, is_cluster_name};
 use crate::model::MemberId;
 
+/// BLAKE3 key derivation contexts, one per purpose.
 const EPHEMERAL: &str = "gridkv 1 handshake, ephemeral secret";
 const NONCE: &str = "gridkv 1 handshake, nonce";
 const TRANSCRIPT: &str = "gridkv 1 handshake, both introductions";
@@ -353,6 +354,7 @@ fn transcript(initiator: &[u8], responder: &[u8]) -> Digest {
     *hash.finalize().as_bytes()
 }
 
+/// Returns the digest that the end with this role signs.
 fn signed(role: &str, transcript: &Digest) -> Digest {
     blake3::derive_key(role, transcript)
 }

@@ -13,6 +13,7 @@ use crate::model::NodeId;
 use crate::mutation::Draft;
 use crate::time::Instant;
 
+/// The state of one entry in the table.
 #[expect(clippy::large_enum_variant, reason = "each entry is boxed")]
 pub(super) enum OperationState {
     /// Queued behind a round on the same key, or waiting for the clock check.
@@ -27,6 +28,7 @@ pub(super) enum OperationState {
     Round,
 }
 
+/// An operation that has been admitted but not started.
 pub(super) enum Waiting {
     Read,
     Write(Draft),

@@ -57,6 +57,7 @@ struct Heard {
     upper: Option<(Offset, Instant)>,
 }
 
+/// Bounds on the clocks of this node's peers.
 #[derive(Debug, Default)]
 pub(super) struct Skew {
     heard: BTreeMap<NodeId, Heard>,

@@ -180,7 +180,8 @@ fn deletion_covers_a_write_on_a_minority() {
     }
 }
 
-/// No replica has the write, so the deletion has nothing to cover. Catch-up must not deliver it afterwards.
+/// No replica has the write, so the deletion has nothing to cover. Catch-up must not deliver it
+/// afterwards.
 #[test]
 fn unconfirmed_write_is_not_replayed() {
     let (mut cluster, other) = after_write_with_fast_clock();

@@ -94,7 +94,8 @@ pub enum ConsensusOutput {
 pub enum Forming {
     /// Never. The node joins the cluster of its seeds.
     Never,
-    /// After listening without detecting an existing cluster: see [`LISTEN_TIME`](super::LISTEN_TIME).
+    /// After listening without detecting an existing cluster: see
+    /// [`LISTEN_TIME`](super::LISTEN_TIME).
     AfterListening,
     /// Immediately. The node is configured to bootstrap and has no other node to contact.
     Immediately,

@@ -2,10 +2,9 @@
 //!
 //! A member that was unreachable during the decision keeps accepting writes until it learns of the
 //! flush. To cover those writes, the cutoff is set ahead of the clocks
-//! ([`Proposal::on_promise_timeout`](super::proposal::Proposal::on_promise_timeout)), which means that a write accepted
-//! shortly afterwards would also be removed. The change request therefore completes only when no
-//! clock can issue a version below the cutoff. Any write that starts after the result, on any node,
-//! survives.
+//! ([`Proposal::on_promise_timeout`]), which means that a write accepted shortly afterwards would
+//! also be removed. The change request therefore completes only when no clock can issue a version
+//! below the cutoff. Any write that starts after the result, on any node, survives.
 
 use std::time::Duration;
 

@@ -37,8 +37,8 @@
 //!
 //! A data directory records the cluster it belongs to, and its node never bootstraps another. A
 //! node with a new directory cannot tell whether it is the first node or replaces a lost one, so it
-//! listens for a while ([`LISTEN_TIME`]): if its address belonged to a member, the other members probe
-//! and dial it. If it detects a live cluster with its name, it reports that and asks to join
+//! listens for a while ([`LISTEN_TIME`]): if its address belonged to a member, the other members
+//! probe and dial it. If it detects a live cluster with its name, it reports that and asks to join
 //! instead of bootstrapping.
 //!
 //! # Invariants

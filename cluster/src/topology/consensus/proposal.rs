@@ -20,6 +20,7 @@ use super::update::{Stamp, TopologyUpdate};
 use crate::model::{NodeId, Timestamp};
 use crate::topology::{CLEARED_TIMESTAMP_MAX, Change, Member, Topology};
 
+/// The state of a proposal after an event, which determines the caller's next step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum ProposalProgress {
     Pending,
@@ -40,6 +41,7 @@ pub(super) struct Promise {
     pub(super) latest: u64,
 }
 
+/// The proposer's state for one ballot.
 pub(super) struct Proposal {
     pub(super) base: Topology,
     /// Stamp of `base`.

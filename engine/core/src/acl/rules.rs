@@ -73,6 +73,7 @@ impl Permissions {
         self.allowed[place_of(command)]
     }
 
+    /// Allows or denies the command or `@category` called `name`.
     fn apply(&mut self, is_allowed: bool, name: &str) -> Result<(), String> {
         let name = name.to_ascii_lowercase();
         if name == "@all" {
@@ -153,6 +154,7 @@ pub fn has_blanks(text: &str) -> bool {
     text.bytes().any(|byte| byte == 0 || byte == 0x0b || byte.is_ascii_whitespace())
 }
 
+/// Parses a SHA-256 digest from 64 lowercase hexadecimal digits.
 fn digest_of(text: &str) -> Result<[u8; 32], String> {
     let mut digest = [0; 32];
     let wrong = || {
@@ -173,6 +175,7 @@ fn syntax() -> String {
     "Syntax error".to_owned()
 }
 
+/// Splits a rule into its first character and the remainder.
 fn split_sign(rule: &str) -> Result<(char, &str), String> {
     let mut signs = rule.chars();
     Ok((signs.next().ok_or_else(syntax)?, signs.as_str()))
@@ -268,6 +271,7 @@ impl Selector {
         Ok(())
     }
 
+    /// Applies a command, key or channel rule, which starts with `+`, `-`, `~`, `%` or `&`.
     fn apply_sign(&mut self, rule: &str) -> Result<(), String> {
         let (sign, rest) = split_sign(rule)?;
         // Patterns are written to the ACL file unquoted.

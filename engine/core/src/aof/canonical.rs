@@ -1,4 +1,5 @@
-//! Rewrites a logged command into a form that the command table accepts and that does not read the clock.
+//! Rewrites a logged command into a form that the command table accepts and that does not read the
+//! clock.
 //!
 //! A malformed command is left unchanged; executing it then reports the error.
 
@@ -9,8 +10,9 @@ use crate::commands::{integer, is_word};
 /// The name and the arguments of a command.
 pub(super) type Words = Vec<Vec<u8>>;
 
-/// Lowercases the name, moves options in front of `FIELDS`, and makes relative expiries absolute. Current servers log
-/// absolute times only; like Redis, this counts a relative one from the time of loading, `now`.
+/// Lowercases the name, moves options in front of `FIELDS`, and makes relative expiries absolute.
+/// Current servers log absolute times only. As in Redis, a relative time counts from `now`, the
+/// time of loading.
 pub(super) fn canonicalize(words: &mut Words, now: WallTime) {
     let Some(name) = words.first_mut() else { return };
     name.make_ascii_lowercase();
@@ -30,7 +32,8 @@ pub(super) fn canonicalize(words: &mut Words, now: WallTime) {
     make_expiry_absolute(words, now);
 }
 
-/// Redis accepts options after the field list and logs them there; Valkey and GridKV do not accept that.
+/// Moves the `FIELDS` clause to the end. Redis accepts options after the field list and logs them
+/// there, but Valkey and GridKV reject that order.
 fn move_fields_last(words: &mut Words, words_per_field: usize) {
     let len = |at: usize| {
         let count = usize::try_from(integer(words.get(at + 1)?).ok()?).ok()?;

@@ -14,11 +14,13 @@ use crate::resp::inline::words_of_line;
 /// Largest manifest that [`parse`] accepts, in bytes.
 pub const BYTES_MAX: usize = 1 << 20;
 
-/// Returns the names of the files to load, in order. Each is a plain name in the directory of the manifest.
+/// Returns the names of the files to load, in order. Each is a plain name in the directory of the
+/// manifest.
 ///
 /// # Errors
 ///
-/// A message with the line number if the manifest is malformed, lists no file, or exceeds [`BYTES_MAX`].
+/// Returns a message if the manifest is malformed (with the line number), lists no file, or exceeds
+/// [`BYTES_MAX`].
 pub fn parse(manifest: &[u8]) -> Result<Vec<Vec<u8>>, String> {
     if manifest.len() > BYTES_MAX {
         return Err(format!("the manifest is larger than {BYTES_MAX} bytes"));

@@ -1,7 +1,8 @@
 //! Classifies a logged command by its effect on the keyspace.
 //!
-//! Every write command of the command table is executed. The others are the commands that span databases, and those
-//! on data types that GridKV does not store, for which only the written keys matter.
+//! Every write command of the command table is executed. The remaining commands either span
+//! databases or operate on data types that GridKV does not store, for which only the written keys
+//! matter.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -30,8 +31,8 @@ pub(super) enum Operation {
     WriteOtherType(&'static str, Vec<usize>),
     /// Changes a HyperLogLog. That is a string to Redis, but GridKV cannot compute its bytes.
     WriteHyperLogLog(usize),
-    /// A script or an unknown command, which may have written anything. It is assumed to have written `keys`, and
-    /// those of `possible_keys` that exist.
+    /// A script or an unknown command, which may have written anything. It is assumed to have
+    /// written `keys`, and those of `possible_keys` that exist.
     Opaque {
         keys: Vec<usize>,
         possible_keys: Vec<usize>,
@@ -65,6 +66,7 @@ impl Operation {
         })
     }
 
+    /// Classifies the commands that affect entire databases, move keys or manage functions.
     fn of_keyspace(words: &Words) -> Option<Self> {
         let rename =
             Transfer { target: 2, database: None, keeps_source: false, replaces_target: false };
@@ -104,6 +106,7 @@ impl Operation {
         })
     }
 
+    /// Classifies a command of the command table.
     fn of_table(words: &Words) -> Option<Self> {
         let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
         let command = command_of(words[0], || words.get(1).copied());
@@ -120,6 +123,7 @@ impl Operation {
         (is_executable && !keys.is_empty()).then_some(Self::Execute(command, keys))
     }
 
+    /// Classifies a command on a data type that GridKV does not store.
     fn of_other_type(name: &str, words: &Words) -> Option<Self> {
         let kind = match family_of(name) {
             Some("HyperLogLogs") => {
@@ -139,7 +143,7 @@ impl Operation {
             "georadius" => store_target(words, 6),
             "georadiusbymember" => store_target(words, 5),
             "json.mset" | "ts.madd" => (1..words.len()).step_by(3).collect(),
-            // They create no key, and their first argument is not one.
+            // These commands create no key, and their first argument is not a key.
             "lmpop" | "blmpop" | "zmpop" | "bzmpop" | "xreadgroup" => Vec::new(),
             _ if name.starts_with("ft.") => Vec::new(),
             _ => vec![1],

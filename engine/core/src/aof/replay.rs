@@ -49,12 +49,14 @@ pub struct RecoveredKey {
 /// The key of a value in the shard.
 type ValueId = [u8; 8];
 
+/// The state of a key during the replay.
 #[derive(Clone, Debug)]
 enum State {
     Exact(ValueId),
     Skipped(Reason, Expiry),
 }
 
+/// The reason why a key is skipped.
 #[derive(Clone, Debug)]
 enum Reason {
     /// The key has this type, or is absent because its last element was removed.

@@ -185,6 +185,7 @@ fn first_bit(value: &[u8], (first, last): BitRange, wanted: bool) -> Option<u64>
 pub struct Combined {
     /// The first source, for the operations that treat it separately.
     first: Vec<u8>,
+    // The combination of the sources so far, excluding `first`.
     all: Vec<u8>,
     /// The bits that are set in more than one value.
     more: Vec<u8>,
@@ -470,8 +471,8 @@ pub(crate) fn field_use(words: &[&[u8]]) -> InOrder {
     }
 }
 
-/// `BITFIELD key [GET type offset | [OVERFLOW WRAP | SAT | FAIL] SET type offset value | INCRBY type offset increment
-/// ...]`
+/// `BITFIELD key [GET type offset | [OVERFLOW WRAP | SAT | FAIL]
+/// SET type offset value | INCRBY type offset increment ...]`
 pub(crate) fn field(call: &mut KeyCall<'_, '_>) -> Result {
     let steps = parse_steps(&call.arguments[2..])?;
     let bytes_max = call.shard.value_bytes_max();

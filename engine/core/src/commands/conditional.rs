@@ -13,6 +13,7 @@ use crate::shard::parse_integer;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
+/// A condition on the current value of a key.
 #[derive(Clone, Copy)]
 pub(super) enum OnlyIf<'a> {
     Absent,
@@ -164,9 +165,11 @@ fn parse_increment<'a>(words: &[&'a [u8]], now: WallTime) -> Result<Increment<'a
     if parsed.only_without && !is_set { Err(Failure::Syntax) } else { Ok(parsed) }
 }
 
-/// `INCREX key [BYINT n | BYFLOAT x] [LBOUND min] [UBOUND max] [SATURATE] [EX s | PX ms | EXAT s | PXAT ms | PERSIST]
-/// [ENX] [NX | XX]`: returns the new value, and the amount that was added. A sum outside the bounds is not written,
-/// or, with `SATURATE`, replaced by the bound.
+/// `INCREX key [BYINT n | BYFLOAT x] [LBOUND min] [UBOUND max] [SATURATE]
+/// [EX s | PX ms | EXAT s | PXAT ms | PERSIST] [ENX] [NX | XX]`
+///
+/// Replies with the new value and the amount added. A sum outside the bounds is not written, unless
+/// `SATURATE` replaces it with the bound.
 pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
     let options = parse_increment(&call.arguments[2..], call.shard.now())?;
     let record = call.shard.read(call.key)?;
@@ -243,8 +246,10 @@ fn add_float(current: &[u8], options: &Increment<'_>) -> Result<Sum> {
     Ok((options.saturates, new, added))
 }
 
-/// `MSETEX numkeys key value [key value ...] [NX | XX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`: 1 if all were
-/// set, 0 if none.
+/// `MSETEX numkeys key value [key value ...] [NX | XX]
+/// [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
+///
+/// Replies with 1 if all keys were set, or 0 if none was.
 pub(super) fn set_all(
     scope: &mut TransactionScope<'_>,
     words: &[&[u8]],

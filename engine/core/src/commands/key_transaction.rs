@@ -70,7 +70,8 @@ pub fn words_of(
     words
 }
 
-/// Parses the watch on a key: `any` for no watch, `none` for an absent key, or `TIMESTAMP.NODE[.FIELD_EXPIRY]`.
+/// Parses the watch on a key: `any` for no watch, `none` for an absent key, or
+/// `TIMESTAMP.NODE[.FIELD_EXPIRY]`.
 fn parse_watch(key: &[u8], word: &[u8]) -> Result<Option<Watch>> {
     let text = std::str::from_utf8(word).map_err(|_| Failure::Syntax)?;
     let parse = |timestamp: &str, node: &str, expiry: Option<&str>| {
@@ -182,6 +183,7 @@ fn run_requests(
     Ok(scope.published)
 }
 
+/// A request of a transaction: either a reply that is already known, or a command to run.
 enum TransactionRequest<'w> {
     Replied(&'w [u8]),
     Run(&'static Command, &'w [&'w [u8]]),

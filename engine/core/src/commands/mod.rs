@@ -54,8 +54,8 @@ use crate::reply_to::ReplyPart;
 use crate::resp::{Protocol, Reply};
 use crate::shard::{KEY_BYTES_MAX, Key, Shard};
 
-/// The version of Redis that the server reports to clients and scripts. redis-py disables its client-side cache for
-/// earlier ones.
+/// The Redis version that the server reports to clients and scripts. redis-py disables its
+/// client-side cache for earlier versions.
 pub const REDIS_VERSION: &str = "7.4.0";
 
 /// The positions of a command's keys among its arguments. The command's name has position 0.

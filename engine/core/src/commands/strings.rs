@@ -134,7 +134,8 @@ pub(super) fn set_use(words: &[&[u8]]) -> InOrder {
     if words.iter().skip(3).any(shows) { UPDATES } else { SETS }
 }
 
-/// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
+/// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET]
+/// [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
 pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
     let value = call.arguments[2];
     if call.arguments.len() == 3 {

@@ -16,7 +16,7 @@ const FULL_RETRY: Duration = Duration::from_millis(500);
 /// The progress of the flush on this core.
 #[derive(Debug, Default)]
 pub(super) struct Clearing {
-    /// All records up to this version must be removed. Those up to `done` have been.
+    /// All records up to this version must be removed. Those up to `done` already have been.
     wanted: Version,
     done: Version,
     /// The ticket with which the flush waits for space in a write-ahead log.

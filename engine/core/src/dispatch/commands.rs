@@ -160,8 +160,8 @@ impl ReplicatedRequest {
         })
     }
 
-    /// Returns the sequence in which the request is ordered. Separate API calls are not ordered, and a forwarded request
-    /// is ordered by the node that forwarded it.
+    /// Returns the sequence in which the request is ordered. Separate API calls are not ordered,
+    /// and a forwarded request is ordered by the node that forwarded it.
     fn sequence(&self) -> Option<Sequence> {
         let is_ordered = match self {
             Self::Request { .. } => !self.is_from_peer(),
@@ -227,7 +227,7 @@ impl Replication {
         }
     }
 
-    /// Starts a request, unless it is invalid, has expired, or has to wait for a read of its client.
+    /// Starts a request, unless it is invalid, has expired, or must wait for a read of its client.
     pub(super) fn begin(&mut self, now: Now, shards: &mut Shards, queued: QueuedRequest) {
         let QueuedRequest { request, level, is_local_only } = queued;
         if let Some(ReplyTo::Peer { link, id, deadline }) = request.reply_to()
@@ -251,8 +251,8 @@ impl Replication {
         self.route(now, shards, QueuedRequest { request, level, is_local_only });
     }
 
-    /// Runs a request as a dry run, then completes it, queues it behind earlier requests for its key, forwards it, or
-    /// passes it to the coordinator.
+    /// Runs a request as a dry run, then completes it, queues it behind earlier requests for its
+    /// key, forwards it, or passes it to the coordinator.
     fn route(&mut self, now: Now, shards: &mut Shards, queued: QueuedRequest) {
         let QueuedRequest { mut request, level, is_local_only } = queued;
         let token = request.token();

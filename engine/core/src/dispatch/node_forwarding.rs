@@ -223,6 +223,8 @@ impl Forwarder {
         self.end(token)
     }
 
+    /// Returns the queued requests for `token` once none of this node's requests for it is in
+    /// flight.
     fn end(&mut self, token: Token) -> VecDeque<QueuedRequest> {
         let queue = self.queues.get_mut(&token).expect("the key has a queue");
         if queue.local_count > 0 || queue.forwarded_count > 0 {

@@ -36,8 +36,9 @@ pub enum ReplicationOutput {
     Command { to: Place, id: u64, entry: Vec<u8> },
     /// Send the reply to a request that a peer forwarded.
     CommandReply { link: LinkId, entry: Vec<u8> },
-    /// Notify the membership protocol that this core has caught up with its peers. `unverified_count`
-    /// is the number of ranges for which every replica may have been missing writes.
+    /// Notify the membership protocol that this core has caught up with its peers.
+    /// `unverified_count` is the number of ranges for which every replica may have been missing
+    /// writes.
     CaughtUp { unverified_count: usize },
     /// Notify the membership protocol that this core has fetched slots that are migrating to this
     /// node.

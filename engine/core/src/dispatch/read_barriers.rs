@@ -1,7 +1,8 @@
 //! Holds a client's write back while its earlier read of the same key is in flight.
 //!
-//! Sending both in order is not enough. Read repair by another client can carry the write from one replica to a second
-//! before the read has arrived there, and the read would then return a value that its own client wrote later.
+//! Sending both in order is not enough. Read repair by another client can carry the write from one
+//! replica to a second before the read has arrived there, and the read would then return a value
+//! that its own client wrote later.
 //!
 //! # Invariants
 //!

@@ -85,6 +85,7 @@ impl Replication {
         self.forget_slots(now, shards);
     }
 
+    /// Continues the scan that removes the slots of which this node is no longer a replica.
     fn forget_slots(&mut self, now: Instant, shards: &mut Shards) {
         let Some(at) = self.slot_cleanup.at else { return };
         let Some(state) = self.state.as_ref() else { return };

@@ -32,6 +32,7 @@ use crate::wait::{DurablePoints, Wait, Waits};
 /// replies concurrently.
 const LARGE_REPLY_BYTES: usize = 1 << 20;
 
+/// The state of a branch. The order of the variants matters, because states are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum BranchState {
     Copying,
@@ -48,6 +49,7 @@ enum BranchState {
     Reporting,
 }
 
+/// The part of a transaction on this core.
 struct Branch {
     transaction: TransactionId,
     participants: Participants,
@@ -69,6 +71,7 @@ struct Branch {
     failure: Option<Failure>,
 }
 
+/// The transaction branches of one core.
 #[derive(Default)]
 pub(super) struct Branches {
     all: BTreeMap<BranchId, Box<Branch>>,
@@ -176,6 +179,7 @@ pub(super) fn lock(locks: &mut Locks, shards: &mut Shards, token: Token, access:
 }
 
 impl Core {
+    /// Starts a branch for a transaction that has arrived at this core.
     pub(super) fn on_visit(&mut self, mut execution: Box<Execution>) {
         let (access, tokens) = (execution.access, execution.tokens(self.id));
         let must_wait =
@@ -208,6 +212,7 @@ impl Core {
         self.open_gate();
     }
 
+    /// Starts all work that may pass the gate.
     fn open_gate(&mut self) {
         while let Some(work) = self.locks.admit() {
             match work {

@@ -261,8 +261,8 @@ impl Core {
         self.links.post(post)
     }
 
-    /// Returns when to call [`Core::run_iteration`] if no event arrives first. The completion of a disk
-    /// operation is an event.
+    /// Returns when to call [`Core::run_iteration`] if no event arrives first. The completion of a
+    /// disk operation is an event.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let stores = self.shards.iter().filter_map(Shard::turn_due_at);

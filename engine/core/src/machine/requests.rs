@@ -75,6 +75,8 @@ impl Core {
         must_wait(&self.disk_queue, &self.locks, token, access)
     }
 
+    /// Forwards a request to the core that owns its key, passes it to replication, or queues it
+    /// behind earlier work.
     fn run_later(&mut self, header: RequestHeader, arguments: &[&[u8]], reply_to: ReplyTo) {
         let owner = self.shards.core_of(header.token);
         if owner != self.id {
@@ -116,6 +118,8 @@ impl Core {
         }
     }
 
+    /// Runs a job that does not have to wait at the gate, or queues it behind earlier work on its
+    /// key.
     pub(super) fn start_here(&mut self, mut job: Box<dyn Job>) {
         let is_taken = job.token().is_some_and(|token| self.is_taken(token, job.access()));
         let holds = if is_taken { None } else { self.run_job(&mut *job) };
@@ -277,6 +281,7 @@ impl Core {
         }
     }
 
+    /// Sends the replies that were held for a durable point, or fails them if its log has failed.
     pub(super) fn release(&mut self, hold: DurablePoint, answers: HeldReplies) {
         let state = self.shards.hold_state(hold);
         assert_ne!(

@@ -32,6 +32,7 @@ const KEY_COUNT_AT_ONCE: usize = 4_096;
 /// Receives the reply to a transaction that did not come from a connection.
 pub type OnEnd = Box<dyn FnOnce(Result<Vec<u8>, Failure>)>;
 
+/// The destination of a transaction's reply.
 enum Receiver {
     Client { reply_slot: ReplySlot, is_multi: bool, reply_count: usize },
     Callback(OnEnd),
@@ -186,6 +187,7 @@ impl Core {
         TransactionId { home: self.id, number: self.transactions.begun_count }
     }
 
+    /// Registers a transaction and sends it to its first core.
     fn open(&mut self, execution: Box<Execution>, receiver: Receiver) {
         let number = execution.id.number;
         let mut open = Open {
@@ -212,6 +214,7 @@ impl Core {
         self.advance_transactions();
     }
 
+    /// Sends a transaction message to `core`, or handles it immediately if that is this core.
     pub(super) fn send(&mut self, core: usize, step: TransactionStep) {
         match step {
             step if core != self.id => self.links.send(core, step),

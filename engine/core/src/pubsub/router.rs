@@ -55,7 +55,8 @@ pub struct Limits {
 }
 
 impl Default for Limits {
-    /// Allows several event loop iterations of work, so that each of thousands of subscribers gets many messages per send.
+    /// Allows several event loop iterations of work, so that each of thousands of subscribers gets
+    /// many messages per send.
     fn default() -> Self {
         Self {
             work: 4 * WorkBudget::PER_TICK,
@@ -171,6 +172,7 @@ impl Delivery {
     }
 }
 
+/// The next batch for one core, and that core's backlog.
 #[derive(Debug)]
 struct Outbox {
     backlog: Arc<Backlog>,
@@ -192,7 +194,8 @@ impl Outbox {
         self.backlog.work.load(Ordering::SeqCst) + self.next.work
     }
 
-    /// Adds a message for `count` subscriptions, or records its loss. Returns the work that it causes.
+    /// Adds a message for `count` subscriptions, or records its loss. Returns the work that it
+    /// causes.
     fn push(
         &mut self,
         (kind, channel): (TopicKind, &[u8]),
@@ -445,8 +448,8 @@ impl Router {
         self.outboxes[self.core].backlog.work.load(Ordering::SeqCst) > self.limits.work
     }
 
-    /// Returns true if a connection must wait for [`Router::poll_decongested`] before a command that can
-    /// publish. See the [module](self) for the rules.
+    /// Returns true if a connection must wait for [`Router::poll_decongested`] before a command
+    /// that can publish. See the [module](self) for the rules.
     pub fn must_wait(&self, publisher: Publisher, intent: Intent) -> bool {
         let is_heavy =
             publisher.congestion == self.congestion && publisher.work > self.limits.publisher_work;

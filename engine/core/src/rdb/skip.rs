@@ -1,5 +1,5 @@
-//! Skips the values of data types that GridKV does not store. A dump has no length prefix for a value, so the whole
-//! structure has to be parsed to find the next key.
+//! Skips the values of data types that GridKV does not store. A dump has no length prefix for a
+//! value, so the entire structure has to be parsed to find the next key.
 //!
 //! | type | layout (`n` is a length, `s` a string, `[..]` a counted list, a number is that many bytes) |
 //! |---|---|
@@ -34,7 +34,8 @@ impl<R: BufRead> Counting<R> {
         self.array::<N>().map(drop)
     }
 
-    /// Reads a count, and calls `skip` that many times. Each call consumes input, so the input bounds the cost.
+    /// Reads a count, and calls `skip` that many times. Each call consumes input, so the input
+    /// bounds the cost.
     fn skip_list(&mut self, mut skip: impl FnMut(&mut Self) -> io::Result<()>) -> io::Result<()> {
         (0..self.len()?).try_for_each(|_| skip(self))
     }
@@ -96,7 +97,8 @@ impl<R: BufRead> Counting<R> {
 
     fn skip_stream(&mut self, kind: u8) -> io::Result<()> {
         self.skip_list(|input| input.skip_strings(2))?;
-        // The length and the last ID; then the first ID, the last deleted ID and the number of entries added.
+        // The length and the last ID; then the first ID, the last deleted ID and the number of
+        // entries added.
         self.skip_lens(if kind < STREAM_WITH_COUNTERS { 3 } else { 8 })?;
         self.skip_list(|input| input.skip_consumer_group(kind))?;
         if kind < STREAM_WITH_PRODUCERS {

@@ -81,6 +81,7 @@ impl<B, H> QueuedReply<B, H> {
     }
 }
 
+/// A deferred reply whose parts are still being collected.
 #[derive(Clone)]
 struct Gathering<B> {
     gather: Gather,
@@ -95,11 +96,11 @@ struct Gathering<B> {
     begun: B,
 }
 
-/// The driver's note for a completed request, and the length of its reply in bytes.
+/// The driver's context for a completed request, and the length of its reply in bytes.
 pub type Complete<B> = (B, usize);
 
-/// The reply queue of a connection. The driver may attach a note `B` to a deferred reply and a note
-/// `H` to a held reply.
+/// The reply queue of a connection. The driver may attach a context `B` to a deferred reply and a
+/// context `H` to a held reply.
 pub struct Replies<B, H> {
     output: Vec<u8>,
     marks: HoldMarks<H>,

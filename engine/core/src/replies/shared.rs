@@ -6,7 +6,8 @@ use super::marks::HoldMarks;
 use super::{QueuedReply, Replies};
 use crate::account::{Account, ChargeGuard};
 
-/// Approximate private memory of one reference to a [`SharedFrame`] in a connection's queue, in bytes.
+/// Approximate private memory of one reference to a [`SharedFrame`] in a connection's queue, in
+/// bytes.
 pub const REFERENCE_BYTES: usize = 256;
 
 /// Immutable RESP bytes. They are charged to their core once, until the last reference is dropped.
@@ -138,7 +139,8 @@ impl Deferred {
 }
 
 impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
-    /// Appends a reference to a frame, in constant time. [`Replies::fill_output`] copies it later, piece by piece.
+    /// Appends a reference to a frame, in constant time. [`Replies::fill_output`] copies it later,
+    /// piece by piece.
     pub fn share(&mut self, frame: &SharedFrame) {
         self.shared_bytes += frame.bytes().len();
         self.shared_count += 1;
@@ -192,7 +194,8 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         })
     }
 
-    /// Releases all shared frames. This corrupts the output, so the connection must be closed first.
+    /// Releases all shared frames. This corrupts the output, so the connection must be closed
+    /// first.
     pub fn discard_shared(&mut self) {
         for slot in &mut self.slots {
             if matches!(slot, QueuedReply::Shared(..)) {

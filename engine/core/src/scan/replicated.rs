@@ -48,6 +48,7 @@ pub struct ReplicatedStep {
     unqueried: VecDeque<NodeId>,
     answers_needed: usize,
     responders: Vec<NodeId>,
+    // For each key, the nodes that returned it.
     holders: BTreeMap<Position, Vec<NodeId>>,
     /// The earliest position at which a node stopped. Later keys belong to the next step.
     stopped: Option<Position>,

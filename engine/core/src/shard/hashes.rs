@@ -145,6 +145,7 @@ impl Shard {
         self.replicated.patch(key.token, key.bytes, patch, self.now)
     }
 
+    /// Applies `edits` to a copy of the hash in `scratch`, and writes the result.
     fn edit_copy(
         &mut self,
         key: Key<'_>,

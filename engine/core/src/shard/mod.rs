@@ -526,8 +526,8 @@ impl Shard {
         Ok(value)
     }
 
-    /// Appends to the value of `key`, keeping its expiry, or sets the value if there is none. Returns the
-    /// new length in bytes.
+    /// Appends to the value of `key`, keeping its expiry, or sets the value if there is none.
+    /// Returns the new length in bytes.
     ///
     /// # Errors
     ///
@@ -634,6 +634,7 @@ impl Shard {
         }
     }
 
+    /// Computes the token of a key, after checking that the current call may access it.
     fn own<'k>(&self, bytes: &'k [u8]) -> Result<Key<'k>, Error> {
         self.check_tag(bytes)?;
         let key = self.key(bytes);

@@ -234,8 +234,8 @@ impl Shard {
         allowed.max(self.value_bytes_max.saturating_mul(2).saturating_add(SMALL_TRANSACTION_BYTES))
     }
 
-    /// Returns the maximum size of a transaction's reply: the node's memory limit, or what it takes to return two values
-    /// of the maximum size if that is more.
+    /// Returns the maximum size of a transaction's reply: the node's memory limit, or the size
+    /// needed to return two values of the maximum size if that is larger.
     pub(crate) fn reply_bytes_max(&self) -> usize {
         let limit = self
             .memory_limit
@@ -244,7 +244,8 @@ impl Shard {
         usize::try_from(limit).unwrap_or(usize::MAX).max(least)
     }
 
-    /// Checks that a transaction may hold `bytes` of values while the others of this core hold `concurrent_bytes`.
+    /// Checks that a transaction may hold `bytes` of values while the other transactions of this
+    /// core hold `concurrent_bytes`.
     #[inline]
     pub(crate) fn check_transaction_bytes(
         &self,
@@ -411,7 +412,8 @@ impl Shard {
         admitted
     }
 
-    /// Admits and applies the writes of the transaction, or drops them. Fails like [`Shard::admit_write_set`].
+    /// Admits and applies the writes of the transaction, or drops them. Fails like
+    /// [`Shard::admit_write_set`].
     pub(crate) fn commit_write_set(&mut self) -> Result<(), Error> {
         let writes = self.suspend_write_set();
         writes.check()?;

@@ -20,8 +20,8 @@ use crate::wait::{Done, DurablePoint, HoldState, Wait, Waits};
 /// Maximum total size of the values that a transaction requests from disk at once.
 const MISSING_BYTES_MAX: usize = 256 << 20;
 
-/// The largest scratch buffer that a shard keeps. Allocating one for each rewrite of a growing value would leave resident
-/// pages behind in every size class of the allocator.
+/// The largest scratch buffer that a shard keeps. Allocating one for each rewrite of a growing
+/// value would leave resident pages behind in every size class of the allocator.
 const SCRATCH_BYTES_MAX: usize = 4 << 20;
 
 /// The operations of commands. Keys carry the tokens that were computed to find the shard.

@@ -12,6 +12,7 @@ use crate::shards::{Shards, for_all};
 /// The mutations for each shard of a core.
 type ByShard<'w> = SmallVec<[Vec<(Token, Mutation<'w>)>; 1]>;
 
+/// The writes of a transaction to one core, and the progress of applying them.
 #[derive(Default)]
 pub(crate) struct Commit {
     pub(super) writes: Vec<Written>,

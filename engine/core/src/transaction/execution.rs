@@ -58,18 +58,21 @@ pub(crate) enum TransactionStep {
     Report(Report),
 }
 
+/// Identifies a branch across the cores of a node.
 #[derive(Clone, Copy)]
 pub(crate) struct BranchAddress {
     pub(crate) core: usize,
     pub(crate) id: BranchId,
 }
 
+/// A participant's reply to `Prepare`. It returns the writes, with the error if they were rejected.
 pub(crate) struct Vote {
     pub(crate) core: usize,
     pub(crate) commit: Commit,
     pub(crate) refusal: Option<Failure>,
 }
 
+/// The result of a transaction on one core, sent to the client's core.
 pub(crate) struct Report {
     pub(crate) number: u64,
     pub(crate) failure: Option<Failure>,
@@ -87,12 +90,14 @@ pub(crate) struct Stop {
     keys: Range<usize>,
 }
 
+/// A key of the transaction, with the copy of its record.
 struct WantedKey {
     found: KeyRecord,
     needs_value: bool,
     is_copied: bool,
 }
 
+/// A transaction in progress. It moves from core to core until the last one runs it.
 pub(crate) struct Execution {
     pub(crate) id: TransactionId,
     pub(crate) transaction: Transaction,

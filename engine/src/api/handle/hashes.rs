@@ -139,6 +139,7 @@ impl HashHandle {
         self.handle.with_owner(work, add, hooks).await
     }
 
+    /// Describes a write to this hash with `bytes` of payload.
     fn writing(&self, bytes: usize) -> KeyWork {
         KeyWork { access: Access::Write, key: self.key.clone(), bytes }
     }

@@ -538,6 +538,7 @@ impl Handle {
         }
     }
 
+    /// Sends a message to a core, waiting while its mailbox is full.
     pub(crate) async fn post(&self, core: usize, message: Message) -> Result<(), Error> {
         self.check_usable()?;
         check_yielding().await?;

@@ -152,6 +152,7 @@ impl Once {
         RequestId::new(&self.id, self.sequence, words)
     }
 
+    /// Runs `work` on the core that owns `key`, unless a result is already stored for `id`.
     async fn run(
         &self,
         key: &[u8],

@@ -118,6 +118,7 @@ impl Handle {
         })
     }
 
+    /// Reads a key from the read index with `here`, or else on its core with `on_core`.
     #[inline]
     async fn read<T: Send + 'static>(
         &self,
@@ -132,6 +133,7 @@ impl Handle {
         }
     }
 
+    /// Returns true if reads through this handle may be served on the calling thread.
     #[inline]
     pub(crate) fn may_share(&self) -> bool {
         !self.node.index_readers.is_empty() && (!self.is_replicated() || self.level == Level::One)

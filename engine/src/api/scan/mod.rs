@@ -277,6 +277,7 @@ async fn step_over(handle: Handle, rest: Rest) -> TokenStep<Rest> {
     Ok((keys, next.map(|token| Rest { keys: range, token: Some(token) })))
 }
 
+/// Runs one scan step in token order, over the whole cluster if the node is a member of one.
 async fn step(handle: &Handle, from: Token, range: KeyRange) -> TokenStep {
     if let Some(cluster) = handle.node().cluster {
         let (mut keys, next) = cluster.scan_by_token(handle, from, STEP_SLOTS).await?;

@@ -73,6 +73,8 @@ fn files_of(store: &dyn Store, owner: &str) -> Result<Files, String> {
     Ok(files)
 }
 
+/// Returns true if the snapshot that `copy` belongs to is complete, as defined in the module
+/// documentation.
 fn is_complete(
     store: &dyn Store,
     copy: &UploadedPart,

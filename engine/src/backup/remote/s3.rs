@@ -46,6 +46,7 @@ impl S3Store {
         Path::from(format!("{}/{key}", self.prefix))
     }
 
+    /// Runs a request to completion, unless it times out or the node stops.
     fn call<T>(
         &self,
         verb: &str,

@@ -53,6 +53,7 @@ pub(super) fn upload(
     Ok((copy, bytes))
 }
 
+/// Uploads a file, then reads it back and compares it.
 fn put_checked(store: &dyn Store, key: &str, bytes: &[u8]) -> Result<(), String> {
     store.put(key, bytes)?;
     if store.get(key)? != bytes {

@@ -196,6 +196,7 @@ impl UploadWorker {
         failure
     }
 
+    /// Uploads one snapshot, marks it as sent and updates the metrics.
     fn send(&mut self, name: &SnapshotName) -> Result<(), String> {
         let started_at = Instant::now();
         let snapshot = SnapshotFiles::open(&self.snapshots.join(name.as_str()));

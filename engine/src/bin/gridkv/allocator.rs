@@ -11,13 +11,14 @@ const INTERVAL: Duration = Duration::from_millis(400);
 /// Up to this memory limit per core, the process does not use transparent huge pages.
 const SMALL_LIMIT_BYTES: u64 = 128 << 20;
 
-// SAFETY: this is the declaration in `mimalloc.h`, and any thread may call the function at any time.
+// SAFETY: this is the declaration in `mimalloc.h`, and any thread may call the function at any
+// time.
 unsafe extern "C" {
     safe fn mi_collect(force: bool);
 }
 
-/// Disables transparent huge pages under a small memory limit. They make the unused parts of mimalloc's pages resident,
-/// about 10 MiB per core, which only a larger limit absorbs.
+/// Disables transparent huge pages under a small memory limit. They make the unused parts of
+/// mimalloc's pages resident, about 10 MiB per core, which only a larger limit absorbs.
 pub(crate) fn fit_limit(max_memory: Option<u64>, core_count: usize) {
     let is_small = max_memory.is_some_and(|bytes| bytes <= SMALL_LIMIT_BYTES * core_count as u64);
     if is_small && let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {

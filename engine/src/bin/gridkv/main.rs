@@ -228,6 +228,7 @@ fn configure(matches: &ArgMatches) -> Result<Config, String> {
     Ok(config)
 }
 
+/// Installs the global log subscriber and the panic hook.
 fn start_log(config: &Config) -> Result<Log, String> {
     let filter = EnvFilter::try_new(&config.log)
         .map_err(|error| format!("log = {}: {error}", config.log))?;

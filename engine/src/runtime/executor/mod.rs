@@ -66,6 +66,7 @@ fn current() -> Rc<dyn Scheduler> {
         .expect("the caller runs on a core: in a task, or within `LocalCore::block_on`")
 }
 
+/// The executor of one core's thread.
 pub(crate) struct Executor(Rc<dyn Scheduler>);
 
 impl Executor {
@@ -118,6 +119,7 @@ pub(crate) fn yield_now() -> impl Future<Output = ()> {
     current().yield_now()
 }
 
+/// Registers a descriptor with the current executor, so that a task can wait until it is readable.
 pub(crate) fn watch(descriptor: OwnedFd) -> Box<dyn Watched> {
     current().watch(descriptor)
 }

@@ -43,6 +43,7 @@ impl Native {
     }
 }
 
+/// Keeps a timer pending for as long as `keep_running` returns true.
 fn beat(interval: Duration, keep_running: impl Fn() -> bool + 'static) {
     let heartbeat = async move {
         while keep_running() {

@@ -128,6 +128,7 @@ impl Scheduler for Portable {
     }
 }
 
+/// A pending sleep. Dropping it cancels the timer.
 struct Timer {
     timers: Timers,
     key: (Instant, u64),
@@ -149,6 +150,7 @@ impl Drop for Timer {
     }
 }
 
+/// A watched descriptor.
 struct Source {
     descriptor: OwnedFd,
     /// Taken when the descriptor becomes readable.

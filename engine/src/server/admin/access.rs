@@ -117,6 +117,7 @@ fn is_own_name(host: &str, config: &Config) -> bool {
         || announced.into_iter().flatten().any(|it| it.host.eq_ignore_ascii_case(&name))
 }
 
+/// Authenticates the request's credentials and checks the user's permission for its method.
 fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Refusal> {
     let (name, password) = match &request.credentials {
         Some((name, password)) => (&name[..], &password[..]),

@@ -26,6 +26,7 @@ const SAMPLES_PER_REPORT: u64 = 3;
 /// Number of samples retained: five minutes.
 const SAMPLE_COUNT: usize = 150;
 
+/// The node's metrics at one point in time.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Sample {
     /// Sequence number, counted from startup.

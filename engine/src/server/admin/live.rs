@@ -65,6 +65,7 @@ pub(super) fn stream(out: &mut impl Write, handle: &Handle, history: &History) -
     }
 }
 
+/// Collects the data of one event from all cores.
 async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     let overview = Overview::collect(handle).await?;
     let shown = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

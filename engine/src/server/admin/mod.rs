@@ -10,8 +10,8 @@
 //! - [`access`]: authentication and authorization.
 //!
 //! Only then does a request take one of the [`SERVED_COUNT_MAX`] slots. A client that does not read
-//! its response is disconnected after [`WRITE_TIMEOUT`]. If the process runs out of file descriptors,
-//! `accept` is retried after a short delay.
+//! its response is disconnected after [`WRITE_TIMEOUT`]. If the process runs out of file
+//! descriptors, `accept` is retried after a short delay.
 
 mod access;
 #[cfg(test)]
@@ -369,6 +369,7 @@ enum Method {
     Post,
 }
 
+/// The parts of a request head that the admin port uses.
 struct HttpRequest {
     method: Method,
     target: String,
@@ -446,6 +447,7 @@ fn read_request(stream: &mut impl Read) -> io::Result<Option<HttpRequest>> {
     Ok(None)
 }
 
+/// Returns the status code and body for a GET request.
 fn page(target: &str, handle: &Handle) -> (u16, String) {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     match path {

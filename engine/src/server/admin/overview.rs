@@ -12,7 +12,7 @@ use crate::telemetry::metrics::Totals;
 
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Overview {
-    /// Returns `ok`, `degraded` or `down`.
+    /// One of `ok`, `degraded` or `down`.
     verdict: &'static str,
     /// The reasons for a verdict other than `ok`.
     reasons: Vec<String>,

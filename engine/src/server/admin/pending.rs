@@ -111,6 +111,7 @@ impl PendingConnections {
     }
 }
 
+/// Peeks at a socket to determine how much of the request has arrived.
 fn request_state(stream: &TcpStream) -> RequestState {
     let mut head = [0; HEAD_BYTES_MAX];
     match rustix::net::recv(stream, &mut head[..], RecvFlags::PEEK | RecvFlags::DONTWAIT) {

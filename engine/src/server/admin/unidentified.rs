@@ -113,6 +113,7 @@ impl UnidentifiedClients {
         waiting.unauthenticated.due_at().map(|at| at.saturating_duration_since(now))
     }
 
+    /// Shuts down the sockets of evicted connections and wakes their delayed threads.
     fn evict(&self, waiting: &mut Waiting, now: Instant, gone: Vec<u64>) {
         for number in &gone {
             if let Some(socket) = waiting.sockets.remove(number) {

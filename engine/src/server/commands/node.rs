@@ -268,6 +268,7 @@ struct KillFilter {
     age_min: Option<Duration>,
     client_type: Option<&'static str>,
     user: Option<String>,
+    // The client that is exempt because of `SKIPME`.
     spared: Option<u64>,
 }
 

@@ -22,6 +22,7 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 /// Maximum number of steps for matching all channels against a pattern, about 50 ms.
 const LIST_STEPS_MAX: u64 = 50_000_000;
 
+/// Returns the topic kind of a `PUBSUB` subcommand. Those for shard channels start with `S`.
 fn kind_of(call: &SessionCall<'_, '_>) -> TopicKind {
     if call.arguments[1][0].eq_ignore_ascii_case(&b's') {
         TopicKind::Shard
@@ -145,6 +146,7 @@ fn parse_tracking(words: &[Vec<u8>]) -> Result<(Option<Options>, Option<i64>)> {
     ))
 }
 
+/// Checks that the prefixes are within the limits and do not overlap.
 fn checked_prefixes(prefixes: &[&[u8]]) -> Result<BTreeSet<Vec<u8>>> {
     if prefixes.len() > PREFIX_COUNT_MAX || prefixes.iter().any(|it| it.len() > KEY_BYTES_MAX) {
         let text = format!(

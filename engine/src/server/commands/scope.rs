@@ -31,6 +31,7 @@ pub(crate) enum Scope {
     Led,
 }
 
+/// How a connection's scope is determined.
 #[derive(Clone, Debug, Default)]
 enum Choice {
     #[default]

@@ -108,6 +108,7 @@ pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
+/// Logs the client in as `user`. A failure is recorded in the ACL log.
 fn authenticate(client: &mut Client, state: &ServerState, user: &[u8], password: &[u8]) -> Result {
     let Some(found) = state.shared.users.authenticate(user, password) else {
         let known = state.shared.users.get(&text(user));

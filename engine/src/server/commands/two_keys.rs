@@ -69,6 +69,7 @@ pub(super) fn copy_in_steps(call: TaskCall) -> Task {
     })
 }
 
+/// Copies `source` to `target`, then deletes `source` if `how` requires it and it is unchanged.
 async fn move_in_steps(handle: &Handle, source: &[u8], target: &[u8], how: Move) -> Result<Moved> {
     let Some(found) = get_any(handle, source).await? else { return Ok(Moved::NoSource) };
     let Versioned { value, value_type, expires_at, .. } = found;

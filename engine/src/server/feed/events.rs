@@ -26,6 +26,8 @@ const CHANGE_COUNT_MAX: usize = 256;
 const TIME_MAX: Duration = Duration::from_micros(500);
 
 impl Server {
+    /// Passes pending changes to the fan-out as keyspace events, within the limits of one
+    /// iteration.
     pub(super) fn send_events(&mut self, state: &mut ServerState, notified: &mut Notified) {
         let (now, limits) = (state.instant(), limits(state));
         let Feed { changes: Some(changes), fanout, .. } = &mut state.feed else { return };

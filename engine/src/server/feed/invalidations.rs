@@ -193,6 +193,7 @@ impl Server {
         });
     }
 
+    /// Delivers a redirected invalidation, or notifies a client that its redirect target is gone.
     pub(super) fn on_redirect(
         &mut self,
         state: &mut ServerState,

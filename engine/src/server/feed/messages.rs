@@ -1,4 +1,5 @@
-//! Drives the core's [`Fanout`](gridkv_core::pubsub::fanout::Fanout) with the sessions of its clients.
+//! Drives the core's [`Fanout`](gridkv_core::pubsub::fanout::Fanout) with the sessions of its
+//! clients.
 
 use std::time::Instant;
 
@@ -36,6 +37,7 @@ pub(super) struct Queues<'a> {
 }
 
 impl Queues<'_> {
+    /// Returns a session that is about to receive output, and marks it for flushing.
     fn changed(&mut self, id: ConnectionId) -> &mut Session {
         let session =
             self.server.sessions[id.slot()].as_deref_mut().expect("the connection has a session");
@@ -135,6 +137,8 @@ impl Server {
         self.flush_notified(state, notified);
     }
 
+    /// Delivers queued messages to subscribers. Wakes all cores if publishers may have been
+    /// throttled.
     pub(super) fn send_messages(&mut self, state: &mut ServerState, notified: &mut Notified) {
         let (now, limits) = (state.instant(), limits(state));
         let was_backlogged = state.base.routing.router.is_backlogged();

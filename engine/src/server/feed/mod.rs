@@ -22,6 +22,7 @@ use super::session::{Client, Phase, Session};
 use crate::api::changes::Changes;
 use crate::server::state::ServerState;
 
+/// One core's subscriptions, change stream and tracking clients.
 #[derive(Debug)]
 pub(crate) struct Feed {
     core: usize,

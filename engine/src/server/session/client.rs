@@ -25,6 +25,7 @@ pub(crate) enum ReplyMode {
     Skip,
 }
 
+/// The identity and settings of one client connection.
 #[derive(Debug)]
 pub(crate) struct Client {
     pub(crate) id: u64,

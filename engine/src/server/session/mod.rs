@@ -71,6 +71,7 @@ pub(crate) struct ParsedRequests {
     requests: Vec<Parsed>,
 }
 
+/// A parsed request and its position in the input.
 struct Parsed {
     arguments: Arguments,
     /// The start of the request in the input.
@@ -121,6 +122,7 @@ pub(super) enum Pause {
     Yield,
 }
 
+/// The protocol, buffering and scheduling state of one client connection.
 pub(crate) struct Session {
     pub(crate) client: Client,
     pub(super) connection: ConnectionId,
@@ -235,6 +237,7 @@ impl Session {
         }
     }
 
+    /// Parses and executes batches of requests from `input`. Returns the same as `advance`.
     fn serve(&mut self, state: &mut ServerState, input: &[u8]) -> (usize, Pause) {
         let mut consumed = 0;
         loop {
@@ -477,6 +480,7 @@ impl Session {
         None
     }
 
+    /// Checks a request's preconditions and permissions, and starts it if they are met.
     #[inline]
     fn check_and_admit(
         &mut self,
@@ -677,6 +681,7 @@ fn blocks(state: &ServerState, command: &Command, token: Token) -> Option<Pause>
     if state.core.has_capacity_for(core) { None } else { Some(Pause::Blocked) }
 }
 
+/// The reason why parsing a batch stopped.
 enum Stop {
     BatchFull,
     Incomplete,

@@ -21,6 +21,7 @@ use crate::server::state::ServerState;
 /// Maximum total size of the values in one isolated read.
 const VALUE_BYTES_MAX: usize = 8 << 20;
 
+/// The state of a session's isolated multi-key reads.
 pub(super) enum Reads {
     None,
     /// Requests of the current batch that have not been sent yet, and the slot reserved for all

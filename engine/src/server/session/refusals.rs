@@ -72,6 +72,7 @@ impl Session {
         );
     }
 
+    /// Replies with an error, and marks an open transaction as aborted.
     pub(super) fn refuse(&mut self, state: &mut ServerState, failure: &Failure) {
         state.counters.errors.count(failure.to_string());
         if let Some(multi) = &mut self.client.multi {

@@ -74,6 +74,7 @@ impl Session {
         state.note_time(took, arguments, &self.client);
     }
 
+    /// Dispatches a request by the kind of its command.
     pub(super) fn run(
         &mut self,
         state: &mut ServerState,
@@ -190,6 +191,7 @@ impl Session {
         });
     }
 
+    /// Runs a session command. On failure, replaces its partial reply with the error.
     fn run_session(
         &mut self,
         state: &mut ServerState,

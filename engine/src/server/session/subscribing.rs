@@ -36,7 +36,8 @@ pub(super) fn subscribed_mode_error(command: &Command) -> Failure {
 }
 
 impl Session {
-    /// `SUBSCRIBE channel [channel ...]`, `PSUBSCRIBE pattern [pattern ...]`, `SSUBSCRIBE channel [channel ...]`
+    /// `SUBSCRIBE channel [channel ...]`, `PSUBSCRIBE pattern [pattern ...]`,
+    /// `SSUBSCRIBE channel [channel ...]`
     pub(super) fn subscribe(
         &mut self,
         state: &mut ServerState,

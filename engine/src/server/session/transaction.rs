@@ -105,6 +105,7 @@ impl Session {
         self.steps = Some(Steps::new(state, bytes, level));
     }
 
+    /// Adds a request to the open `MULTI` transaction, within the memory and key limits.
     fn queue(
         &mut self,
         state: &mut ServerState,

@@ -23,6 +23,7 @@ use gridkv_core::commands::text;
 
 pub(crate) use self::refusals::Refusals;
 
+// The user table, shared by all cores.
 #[derive(Debug)]
 pub(crate) struct Users {
     users: RwLock<BTreeMap<String, Arc<User>>>,

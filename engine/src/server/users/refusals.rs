@@ -114,6 +114,7 @@ impl Refusals {
 }
 
 impl RefusalLog {
+    /// Logs a refusal, or only counts it if one for this user and reason was logged recently.
     fn log(&mut self, denied: &Denied, user: &str, client: &str, now: Instant) {
         let (reason, object) = (denied.reason, &denied.object);
         if let Some(unlogged) = self.unlogged.get_mut(&(user.to_owned(), reason)) {
@@ -126,6 +127,7 @@ impl RefusalLog {
         tracing::warn!(user, reason = reason.name(), object, client, "refused");
     }
 
+    /// Adds a refusal to `ACL LOG`, merging it with an identical entry.
     fn keep(&mut self, denied: Denied, context: &'static str, user: &str, client: String) {
         let now = crate::runtime::clock::wall_time().as_millis();
         let is_same =

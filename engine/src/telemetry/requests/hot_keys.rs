@@ -37,6 +37,7 @@ struct Counted {
     error: u32,
 }
 
+/// The Space-Saving summary of one window.
 #[derive(Debug, Default)]
 struct Summary {
     keys: Vec<Counted>,

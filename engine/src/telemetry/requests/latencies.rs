@@ -9,7 +9,8 @@
 //! command and iteration. A request whose reply comes later (from another core, the disk, other
 //! nodes, a task, or after a WAL sync) is timed individually.
 //!
-//! The time that a request spends in a socket while the core is busy is not included; [`loop_timings`](crate::telemetry::loop_timings) has it.
+//! The time that a request spends in a socket while the core is busy is not included; it is bounded
+//! by the durations in [`loop_timings`](crate::telemetry::loop_timings).
 
 use std::time::{Duration, Instant};
 

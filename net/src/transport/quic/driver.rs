@@ -140,6 +140,7 @@ impl Driver {
         self.close();
     }
 
+    /// Sleeps until an event or the earliest timer, and marks the connections that are due.
     fn wait(&mut self, events: &mut Vec<epoll::Event>) {
         let now = Instant::now();
         let next = self.peers.values().filter_map(|peer| peer.due_at).min();
@@ -498,6 +499,7 @@ impl Driver {
     }
 }
 
+/// Rejects a stream by ending both of its directions.
 fn refuse(peer: &mut Peer, id: StreamId) {
     // Either direction may have ended already.
     let _ = peer.connection.recv_stream(id).stop(VarInt::from_u32(0));

@@ -106,6 +106,7 @@ fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?)
 }
 
+/// The cores' handle to the QUIC thread. Dropping it stops the thread.
 struct Quic {
     shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,

@@ -38,6 +38,7 @@ pub(super) struct NewFile {
     pub(super) is_written: bool,
 }
 
+/// The operation in flight. See the diagram in the module documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Clear,
@@ -75,6 +76,7 @@ pub(super) struct Creation {
     name: CString,
     descriptor: Option<Rc<OwnedFd>>,
     step: Step,
+    // The error that aborted the creation. It is reported once the partial file is removed.
     failure: Option<io::Error>,
 }
 

@@ -38,6 +38,7 @@ const COPY_ON_WRITE_FILE_SYSTEMS: [rustix::fs::FsWord; 3] = [0x9123_683e, 0xca45
 /// With less free space than this, a copy-on-write file system may reject the next commit.
 const FREE_BYTES_MIN: u64 = 4 << 20;
 
+/// An open file and its operations in flight.
 #[derive(Debug)]
 struct OpenFile {
     descriptor: Rc<OwnedFd>,
@@ -85,6 +86,7 @@ pub struct DirectDisk {
     method: SyncMethod,
     /// True unless the file system has rejected direct I/O.
     is_direct: bool,
+    // The files that existed when the directory was opened, with their sizes in bytes.
     found: Vec<(FileId, u64)>,
     files: BTreeMap<FileId, OpenFile>,
     in_progress: BTreeMap<OpId, Purpose>,
@@ -175,11 +177,13 @@ impl DirectDisk {
         CString::new(self.name(file)).expect("a file name contains no NUL byte")
     }
 
+    /// Submits one step of the operation `id` to the port.
     fn begin(&mut self, id: OpId, purpose: Purpose, work: Work) {
         self.in_progress.insert(id, purpose);
         self.port.start(&self.inbox, id.0, work);
     }
 
+    /// Completes the operation `id`, making its result available to `Disk::poll`.
     fn end(&mut self, id: OpId, result: io::Result<()>, buffer: Option<Buffer>) {
         self.completed.push_back(Completion { id, result, buffer });
     }

@@ -6,8 +6,10 @@ use std::os::fd::RawFd;
 use io_uring::types::{Fd, FsyncFlags};
 use io_uring::{opcode, squeue};
 
+/// Permissions of a new file.
 const MODE: libc::mode_t = 0o640;
 
+/// A system call with raw arguments. It owns neither its memory nor its descriptors.
 #[derive(Clone, Copy)]
 pub(super) enum Call {
     Read { fd: RawFd, bytes: *mut u8, len: u32, offset: u64 },
@@ -24,6 +26,7 @@ pub(super) enum Call {
 unsafe impl Send for Call {}
 
 impl Call {
+    /// Builds the io_uring submission entry for this call.
     pub(super) fn entry(self) -> squeue::Entry {
         match self {
             Self::Read { fd, bytes, len, offset } => {

@@ -79,6 +79,7 @@ pub(super) enum Work {
     Close { descriptor: Option<OwnedFd> },
 }
 
+/// A completed operation, as delivered to the disk that started it.
 #[derive(Debug)]
 pub(super) struct CompletedWork {
     /// The tag passed when the operation was started.
@@ -227,6 +228,7 @@ fn advance_transfer(
     if count == 0 { Some(Err(())) } else { None }
 }
 
+/// A slot of the table. Its generation changes on reuse, so that stale tokens are detected.
 #[derive(Default)]
 struct OperationSlot {
     generation: u32,
@@ -278,6 +280,7 @@ impl Table {
         has_any
     }
 
+    /// Dequeues the next job, marks it as submitted, and returns its token and its system call.
     fn next_call(&mut self) -> Option<(u64, Call)> {
         while let Some(slot) = self.queue.pop_front() {
             let entry = &mut self.slots[slot as usize];
@@ -482,7 +485,7 @@ impl IoPort {
     ///
     /// Panics if no operation with this token is in flight.
     pub unsafe fn complete(&self, token: u64, result: i32) {
-        // SAFETY: the caller vouches for what the table asks.
+        // SAFETY: the caller's guarantees are exactly those that the table requires.
         unsafe { self.0.table.borrow_mut().complete(token, result) };
     }
 

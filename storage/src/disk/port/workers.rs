@@ -13,6 +13,7 @@ const THREAD_COUNT_MAX: usize = 16;
 
 type Channel<T> = (Sender<(u64, T)>, Receiver<(u64, T)>);
 
+/// A pool of threads that execute blocking system calls.
 pub(super) struct Workers {
     /// Calls and their results, each with its token.
     calls: Channel<Call>,

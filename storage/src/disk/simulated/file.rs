@@ -29,6 +29,7 @@ struct Version {
     is_doomed: bool,
 }
 
+/// A simulated file. The volatile versions are keyed by block index, oldest first.
 pub(super) struct File {
     durable: Vec<u8>,
     volatile: BTreeMap<usize, Vec<Version>>,
@@ -136,7 +137,7 @@ impl File {
     /// Makes the newest version covered by the sync durable; newer ones stay as they are.
     fn sync_block(&mut self, index: usize, started_at: u64) {
         let block = self.block(index);
-        let versions = self.volatile.get_mut(&index).expect("the caller has seen it");
+        let versions = self.volatile.get_mut(&index).expect("the block has volatile versions");
         let covers = |it: &Version| it.completed_at <= started_at && !it.is_doomed;
         if let Some(newest) = versions.iter().rposition(covers) {
             self.durable[block].copy_from_slice(&versions[newest].bytes);

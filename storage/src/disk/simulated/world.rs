@@ -43,6 +43,7 @@ pub(super) enum Interruption {
     Kill,
 }
 
+/// The state of a simulated disk, shared by all of its handles.
 pub(super) struct DiskState {
     pub(super) faults: Faults,
     pub(super) counts: Counts,
@@ -192,6 +193,7 @@ impl DiskState {
         self.mix(&[self.epoch, self.counts.lost_sector_count]);
     }
 
+    /// Applies a random part of an operation that was interrupted.
     fn interrupt_one(&mut self, op: Op, end: Interruption) {
         match op {
             Op::Create { file, bytes, .. } => {
@@ -246,6 +248,7 @@ impl DiskState {
         }
     }
 
+    /// Executes an operation that is due, and queues its completion.
     fn end(&mut self, mut it: InFlight) {
         let result = match it.refusal.take() {
             Some(refusal) => Err(refusal),
@@ -386,6 +389,7 @@ impl DiskState {
         }
     }
 
+    /// Returns `ENOENT` if the file does not exist, or is being created or removed.
     fn file_refusal(&self, file: FileId) -> Option<io::Error> {
         let is_changing = |it: &InFlight| matches!(it.op, Op::Create { .. } | Op::Delete { .. });
         let is_changing = self.on_file(file).any(is_changing);
@@ -448,6 +452,7 @@ impl DiskState {
         *count += 1;
     }
 
+    /// Returns true with the given probability.
     fn chance(&mut self, probability: f64) -> bool {
         // Always draw a number, so that the random stream does not depend on which faults are
         // enabled.

@@ -46,7 +46,7 @@ impl Index {
                 partition.extras().len(),
                 0,
             ] {
-                let count = u32::try_from(count).expect("a part is small");
+                let count = u32::try_from(count).expect("the counts of a partition fit in u32");
                 out.extend_from_slice(&count.to_le_bytes());
             }
             partition.entries().iter().for_each(|entry| entry.dump(&mut out));
@@ -66,6 +66,7 @@ pub(crate) struct DumpReader {
     index: Index,
     /// Position at which the next partition starts; `None` after the last one.
     next: Option<u64>,
+    // Bytes of a partition that is not complete yet.
     rest: Vec<u8>,
 }
 

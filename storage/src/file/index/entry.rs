@@ -73,6 +73,7 @@ pub(crate) struct KeyId {
     pub(crate) fingerprint: u32,
 }
 
+/// The location of a record in the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Location {
     pub(crate) file: FileId,
@@ -98,6 +99,7 @@ impl Indexed {
         self.expires_at.is_some() && !self.is_tombstone
     }
 
+    /// Returns true if all fields fit into an entry, so that no extra is needed.
     #[inline]
     fn is_plain(&self) -> bool {
         self.expires_at.is_none()
@@ -107,7 +109,7 @@ impl Indexed {
     }
 }
 
-/// The bits of an [`KeyId`] that an entry stores. They define the sort order of entries.
+/// The bits of a [`KeyId`] that an entry stores. They define the sort order of entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SortKey {
     /// The position without its first byte, then the first bits of the fingerprint.
@@ -148,6 +150,7 @@ pub(super) struct Extra {
     has_ended: bool,
 }
 
+/// The packed metadata of a record. See the module documentation for its layout.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry([u8; ENTRY_DUMP_BYTES]);
 

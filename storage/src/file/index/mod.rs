@@ -86,10 +86,12 @@ impl Totals {
     }
 }
 
+/// Maps the id of each key to the metadata of its newest record.
 pub(crate) struct Index {
     trie: Trie,
     partitions: Chunks<Partition, CHUNK_LEN>,
     totals: Totals,
+    // Memory used by the arrays of all partitions, in bytes.
     part_bytes: u64,
     /// An upper bound on all timestamps in the index.
     timestamp_max: Timestamp,
@@ -139,6 +141,7 @@ impl Index {
         index
     }
 
+    /// Creates an index without partitions. It cannot be searched until they are added.
     pub(crate) fn without_parts() -> Self {
         Self {
             trie: Trie::new(),

@@ -24,6 +24,7 @@ const STEPS_MAX: usize = 12;
 /// Nine out of ten entries are within this distance of the second guess.
 const AROUND: usize = 3;
 
+/// The entries whose positions share a prefix, and their extras, both in sorted order.
 pub(super) struct Partition {
     entries: Vec<Entry>,
     extras: Vec<Extra>,
@@ -239,6 +240,7 @@ impl Partition {
         self.entries[at].set_location(location);
     }
 
+    /// Replaces the metadata of the entry at index `at`.
     pub(super) fn overwrite(&mut self, at: usize, known: &Indexed) {
         let sort = self.entries[at].sort();
         self.remove_extra(at);
@@ -319,6 +321,7 @@ impl Partition {
         self.entries.drain(from..to);
     }
 
+    /// Updates the timestamp and expiry bounds for a new entry, and stores its extra.
     fn track_entry(&mut self, known: &Indexed, extra: Option<Extra>) {
         self.timestamp_max = self.timestamp_max.max(known.version.timestamp);
         if known.can_expire() {
@@ -346,6 +349,7 @@ impl Partition {
         }
     }
 
+    /// Frees the spare capacity of the arrays.
     pub(super) fn shrink(&mut self) {
         let bytes = allocation_bytes(self.entries.len() * size_of::<Entry>());
         self.entries.shrink_to(bytes / size_of::<Entry>());
@@ -367,7 +371,7 @@ impl Partition {
     /// Splits at the last bit of a `depth`-bit prefix; all positions must share the preceding bits.
     /// Keeps the lower half and returns the upper half.
     pub(super) fn split(&mut self, depth: u8) -> Self {
-        assert!(depth > self.depth, "the positions of a part share its prefix");
+        assert!(depth > self.depth, "a split must lengthen the prefix");
         let bit = 64 - (u32::from(depth) - ROOT_BITS);
         let is_lower = |sort: SortKey| sort.high >> bit & 1 == 0;
         self.depth = depth;

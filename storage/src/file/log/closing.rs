@@ -39,6 +39,7 @@ impl Closing {
 }
 
 impl<D: Disk> Log<D> {
+    /// Queues the formerly active segment to be sealed once its commits are durable.
     pub(super) fn begin_closing(&mut self, active: Active) {
         assert!(self.open.is_none(), "the open commit must be closed before its segment");
         assert_eq!(self.file(active.file).state, State::Active);
@@ -114,13 +115,14 @@ impl<D: Disk> Log<D> {
             closing.progress = ClosingProgress::Writing { pieces, offset };
         }
         let ClosingProgress::Writing { pieces, offset } = &mut closing.progress else { return };
-        let buffer = pieces.pop_front().expect("a closing segment has a piece left");
+        let buffer = pieces.pop_front().expect("a segment that is being sealed has a chunk left");
         let (file, at) = (closing.file, *offset);
         *offset += buffer.len() as u64;
         closing.is_writing = true;
         self.start(Purpose::Contents, Op::Write { file, offset: at, buffer, is_durable: true });
     }
 
+    /// Handles the completion of a write of the table of contents.
     pub(super) fn complete_contents(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
         let closing = self.closing.front_mut().expect("contents were being written");
         assert!(closing.is_writing);

@@ -18,6 +18,7 @@ const FREED_BYTES: u64 = 1 << 20;
 /// The pause used while any WAL needs space.
 const DELETE_INTERVAL_SHORT: Duration = Duration::from_millis(5);
 
+/// The lifecycle state of a WAL file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::file) enum State {
     /// The file can be recycled, and its header durably marks it as free.
@@ -41,6 +42,7 @@ pub(in crate::file) enum State {
     Releasing,
 }
 
+/// The in-memory metadata of a WAL file.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::file) struct File {
     pub(in crate::file) state: State,
@@ -257,6 +259,7 @@ impl<D: Disk> Log<D> {
         }
     }
 
+    /// Starts a new segment in a free file by writing its header.
     fn write_header(&mut self, file: FileId) {
         assert!(!self.is_preparing, "only one file is prepared at a time");
         assert_eq!(self.file(file).state, State::Free);
@@ -277,6 +280,7 @@ impl<D: Disk> Log<D> {
         SegmentHeader { segment, version_max, floor, promised, token_key, file_bytes, before }
     }
 
+    /// Handles the completion of a header write. The file becomes the active one or the spare.
     pub(super) fn complete_header(&mut self, file: FileId, result: &io::Result<()>) {
         self.is_preparing = false;
         if let Err(error) = result {
@@ -332,6 +336,7 @@ impl<D: Disk> Log<D> {
         self.start(Purpose::Free(file), Op::Write { file, offset: 0, buffer, is_durable: true });
     }
 
+    /// Handles the completion of a write that marks a file as free.
     pub(super) fn complete_free(&mut self, file: FileId, result: &io::Result<()>) {
         assert!(!self.file(file).has_records() || self.file(file).state == State::Releasing);
         if let Err(error) = result {

@@ -135,6 +135,7 @@ impl Priority {
     }
 }
 
+/// A record to append, with the fields of its table of contents entry.
 pub(super) struct Append<'a> {
     pub(super) kind: Kind,
     pub(super) origin: Option<SegmentId>,
@@ -144,6 +145,7 @@ pub(super) struct Append<'a> {
     pub(super) priority: Priority,
 }
 
+/// Statistics of the WAL. See `LogStats` for the meaning of the fields.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Counters {
     pub(super) commit_count: u64,
@@ -157,6 +159,7 @@ pub(super) struct Counters {
     pub(super) sync_nanos_max: u64,
 }
 
+/// The state of a WAL as determined by recovery.
 pub(super) struct FoundLog {
     pub(super) files: Vec<Option<File>>,
     /// The highest segment number in any file header.
@@ -165,6 +168,7 @@ pub(super) struct FoundLog {
     pub(super) floor: Version,
 }
 
+/// The write-ahead log of one shard.
 pub(super) struct Log<D> {
     pub(super) disk: D,
     pub(super) segment_bytes: usize,
@@ -172,11 +176,13 @@ pub(super) struct Log<D> {
     pub(super) files: Vec<Option<File>>,
     operations: BTreeMap<OpId, Purpose>,
     active: Option<Active>,
+    // The file that is prepared for the next segment.
     spare: Option<FileId>,
     /// Files that can be recycled.
     free: Vec<FileId>,
     /// Free files whose headers are not yet marked as free.
     pub(super) half_free: Vec<FileId>,
+    // True while a file is being created or its segment header is being written.
     is_preparing: bool,
     /// Size of a record that did not fit. It needs the next segment, even if the active one is
     /// nearly empty.
@@ -184,10 +190,13 @@ pub(super) struct Log<D> {
     /// Size of the next new file.
     next_file_bytes: usize,
     next_id: SegmentId,
+    // The commit to which records are appended.
     open: Option<Commit>,
+    // Closed commits that are waiting to be written, oldest first.
     queue: VecDeque<Commit>,
     queue_bytes: usize,
     in_flight: Option<InFlight>,
+    // Segments that are being sealed, oldest first.
     closing: VecDeque<Closing>,
     /// Position of the last commit that was opened.
     position: LogPosition,
@@ -217,6 +226,7 @@ pub(super) struct Log<D> {
     /// True while the records of an atomic batch are appended. They must all go into the open
     /// commit.
     is_in_batch: bool,
+    /// Set while no file can be created: the time of the next attempt.
     pub(super) full_until: Option<Instant>,
     /// A free file that client writes cannot use, and whether this WAL keeps one. See [`ballast`].
     ballast: Option<FileId>,
@@ -240,6 +250,7 @@ pub(super) struct Log<D> {
     has_ended: bool,
     now: Instant,
     pub(super) counters: Counters,
+    // Commit buffers kept for reuse.
     pool: Vec<Buffer>,
     /// The file that was last marked as free.
     freed_last: Option<FileId>,
@@ -415,6 +426,7 @@ impl<D: Disk> Log<D> {
         Some((active.id, u32::try_from(end).expect("a segment has at most 64 MiB")))
     }
 
+    /// Opens a new commit at the end of the active segment.
     fn open_commit(&mut self) {
         let active = self.active.as_ref().expect("a commit is opened in the active segment");
         assert!(active.end.is_multiple_of(BLOCK_BYTES), "a commit starts at a block boundary");
@@ -434,6 +446,7 @@ impl<D: Disk> Log<D> {
         });
     }
 
+    /// Moves the open commit, if any, to the write queue.
     fn close_commit(&mut self) {
         let Some(commit) = self.open.take() else { return };
         let active = self.active.as_mut().expect("an open commit is in the active segment");
@@ -471,6 +484,7 @@ impl<D: Disk> Log<D> {
         Ok(())
     }
 
+    /// Makes a prepared file the active segment.
     fn activate(&mut self, file: FileId) {
         assert!(
             self.active.is_none() && self.open.is_none(),

@@ -29,6 +29,7 @@ pub(super) enum InFlight {
 }
 
 impl<D: Disk> Log<D> {
+    /// Adds the header and the padding to a commit, and submits its write.
     pub(super) fn write_commit(&mut self, mut commit: Commit) {
         assert!(self.in_flight.is_none(), "one commit is written at a time");
         assert_eq!(commit.position.0, self.written.0 + 1, "commits are written in their order");
@@ -68,6 +69,7 @@ impl<D: Disk> Log<D> {
         self.in_flight = Some(InFlight::Sync { covers, started_at: self.now });
     }
 
+    /// Handles the completion of a commit write or a sync.
     pub(super) fn complete_log(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
         let in_flight = self.in_flight.take().expect("a WAL write or sync is in flight");
         if let Err(error) = result {

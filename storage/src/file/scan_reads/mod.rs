@@ -126,6 +126,7 @@ impl ScanReads {
         read.filter(|it| it.spans(from)).map(|it| it.end.unwrap_or(u64::MAX)).max()
     }
 
+    /// Registers a new window, with `ticket` as its first waiter.
     fn add(&mut self, mut window: ScanWindow, ticket: Ticket) {
         self.last_number += 1;
         window.number = self.last_number;
@@ -157,6 +158,7 @@ impl ScanReads {
         self.windows.iter().filter(|it| it.is_kept()).map(ScanWindow::memory_bytes).sum()
     }
 
+    /// Drops the windows that have been unreferenced for longer than the retention time.
     fn forget_unused(&mut self, now: Instant) {
         self.windows.retain(|it| !it.is_kept() || it.used_at + KEPT_TIME > now);
         if self.windows.is_empty() {

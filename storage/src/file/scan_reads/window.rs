@@ -18,6 +18,7 @@ pub(in crate::file) enum Content {
     Records,
 }
 
+/// A record selected for a window.
 #[derive(Clone, Copy, Debug)]
 struct Item {
     key_id: KeyId,
@@ -45,6 +46,7 @@ pub(super) struct Unread {
     pub(super) whole_bytes: Option<usize>,
 }
 
+/// A range of index positions, with the keys or records read for it.
 pub(super) struct ScanWindow {
     pub(super) number: u64,
     pub(super) content: Content,
@@ -158,6 +160,7 @@ impl ScanWindow {
         self.put(last.item, record);
     }
 
+    /// Ends the window before the position `end`, and sorts its unread records into WAL order.
     pub(super) fn end_selection(&mut self, end: Option<u64>) {
         self.end = end;
         self.unread.sort_unstable_by_key(|unread| Reverse(unread.location));

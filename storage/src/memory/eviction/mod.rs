@@ -39,6 +39,7 @@ const SEARCH_SLOTS: usize = 4_096;
 const WINDOW_SHARE: u64 = 10;
 const WINDOW_STEP_COUNT: usize = 8;
 
+/// Returns true if the policy evicts only records with an expiry.
 const fn is_volatile(eviction: Eviction) -> bool {
     !matches!(eviction, Eviction::Refuse | Eviction::Lfu | Eviction::Lru | Eviction::Random)
 }
@@ -85,6 +86,7 @@ pub(super) struct Waiters {
     ticket_count: u64,
 }
 
+/// A write that is waiting for memory.
 struct Waiter {
     ticket: Ticket,
     needed_bytes: u64,
@@ -121,8 +123,8 @@ impl MemoryStorage {
         })
     }
 
-    /// Like [`Self::reserve_memory`], for a batch of mutations. None of the batch's keys is evicted, and
-    /// its deletions count as freed memory.
+    /// Like [`Self::reserve_memory`], for a batch of mutations. None of the batch's keys is
+    /// evicted, and its deletions count as freed memory.
     pub(super) fn reserve_memory_for_all(
         &mut self,
         mutations: &[(Token, Mutation<'_>)],

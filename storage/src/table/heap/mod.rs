@@ -467,6 +467,7 @@ impl Heap {
         Some(())
     }
 
+    /// Allocates an extent for a large item, and returns its number.
     fn add_large(&mut self, bytes: usize) -> u32 {
         let bytes = bytes.next_multiple_of(UNIT_BYTES);
         let large = Large { address: self.arena.allocate(bytes), bytes };
@@ -526,6 +527,7 @@ impl Heap {
         self.step_class(*class)
     }
 
+    /// Performs or returns the next step of defragmenting one size class.
     fn step_class(&mut self, class: usize) -> HeapStep {
         let cells = &self.classes[class];
         let last = cells.last().filter(|_| cells.holes.len() > cells.cell_count / HOLE_SHARE);

@@ -5,8 +5,8 @@
 //!
 //! - The *home* bucket of an item is derived from its position and increases monotonically with it.
 //!   An item is stored in its home bucket or a later one, wrapping around at the end of the array.
-//!   It is counted in `overflow_count` of every bucket from its home up to, but excluding, the bucket that
-//!   stores it.
+//!   It is counted in `overflow_count` of every bucket from its home up to, but excluding, the
+//!   bucket that stores it.
 //! - `expiry_next` is a lower bound on the expiry times of the items, and `timestamp_max` an upper
 //!   bound on their timestamps. While the expiry sweep is inside the segment, `expiry_next` covers
 //!   only the items already checked and those inserted since the sweep entered.
@@ -84,6 +84,7 @@ impl Items {
     }
 }
 
+/// Returns the access stamp for `now`: the seconds since the Unix epoch, modulo `STAMP_COUNT`.
 #[inline]
 pub(crate) const fn stamp_at(now: WallTime) -> u16 {
     #[expect(clippy::cast_possible_truncation, reason = "the remainder is below u16::MAX")]
@@ -244,6 +245,7 @@ impl Segment {
         base.wrapping_add(place.div_ceil(1 << self.depth))
     }
 
+    /// Looks up the item of a key by probing from its home bucket.
     #[inline]
     pub(super) fn find(
         &self,
@@ -339,6 +341,7 @@ impl Segment {
         self.is_clustered = is_large && sum > self.item_count as usize * CLUSTERED_DISTANCE;
     }
 
+    /// Removes an item from the index and returns its slot. The caller frees the item.
     pub(super) fn remove(&mut self, cell: Cell, items: &Items) -> HeapSlot {
         let mut index = self.home(items.position_of(self.slot(cell)));
         while index != cell.bucket() {
@@ -398,6 +401,7 @@ impl Segment {
         }
     }
 
+    /// Rehashes the items into a new array of `len` buckets.
     fn rebuild(&mut self, len: usize, items: &Items) {
         let mut rebuilt = Self::with_array(self.depth, len);
         rebuilt.stamps_swept_at = self.stamps_swept_at;

@@ -149,6 +149,7 @@ impl Trie {
         Self { root, bytes }
     }
 
+    /// Returns the number of the leaf for a position.
     #[inline]
     pub(crate) fn leaf(&self, position: u64) -> u32 {
         let mut node = &self.root;

@@ -74,6 +74,7 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
+/// Prints the counters and the hash of a successful run, and returns the exit code.
 fn show(result: Result<Done, Failure>) -> ExitCode {
     match result {
         Ok(done) => {
@@ -96,6 +97,8 @@ fn write_histories(directory: &Path, seed: u64, reduction: &Reduction) -> ExitCo
     ExitCode::SUCCESS
 }
 
+/// Runs `count` seeds in parallel, stopping after `failures_max` failures. Returns the merged
+/// report and the failures.
 fn run_all(
     run: fn(u64) -> Result<Done, Failure>,
     first: u64,
@@ -124,7 +127,7 @@ fn run_all(
         let workers: Vec<_> = (0..threads).map(|it| scope.spawn(move || work(it))).collect();
         let (mut report, mut failed) = (Report::default(), Vec::new());
         for worker in workers {
-            let (its_report, its_failed) = worker.join().expect("what fails in a run is caught");
+            let (its_report, its_failed) = worker.join().expect("runs catch their own panics");
             report.merge(&its_report);
             failed.extend(its_failed);
         }

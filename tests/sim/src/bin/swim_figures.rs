@@ -137,7 +137,7 @@ fn print_scale(counts: impl Iterator<Item = usize>) {
 fn peak_kib() -> usize {
     let status = std::fs::read_to_string("/proc/self/status").expect("this is Linux");
     let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
-    peak.and_then(|it| it.trim().parse().ok()).expect("the kernel tells it")
+    peak.and_then(|it| it.trim().parse().ok()).expect("/proc/self/status has a VmHWM line")
 }
 
 fn quantile(sorted: &[Duration], percent: usize) -> Duration {

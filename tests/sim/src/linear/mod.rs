@@ -56,6 +56,7 @@ fn instant_of(wall: WallTime) -> Instant {
     Instant::ZERO + since
 }
 
+/// An operation and the interval in which it may take effect.
 struct Call<'a> {
     operation: &'a Operation,
     invoked: Instant,
@@ -104,6 +105,7 @@ fn relevant<'a>(operations: &[&'a Operation], all: bool) -> Vec<Call<'a>> {
     calls
 }
 
+/// The state of the depth-first search for a linearization.
 struct Search<'a> {
     calls: Vec<Call<'a>>,
     /// Bit set of the operations already linearized.
@@ -256,6 +258,8 @@ impl<'a> Search<'a> {
         }
     }
 
+    /// Linearizes the call at `index` as the next step. The index after the last call expires the
+    /// key.
     fn take(&mut self, index: usize) {
         if index == self.calls.len() {
             self.state = Held::default();
@@ -271,6 +275,7 @@ impl<'a> Search<'a> {
         }
     }
 
+    /// Reverts the step that linearized the call at `index`.
     fn put_back(&mut self, index: usize, before: Held, first: usize) {
         if let Some(call) = self.calls.get(index) {
             self.done[index / 64] &= !(1 << (index % 64));

@@ -24,6 +24,7 @@ pub(super) fn scans_return_every_stable_key(world: &mut World) {
     world.report.add("checked: keys of scans", checked);
 }
 
+/// Returns `true` if the key must have existed throughout the scan.
 fn is_stable(world: &World, operations: &[&Operation], scan: &Scan) -> bool {
     let majority = usize::from(world.options.replica_count) / 2 + 1;
     let is_before =

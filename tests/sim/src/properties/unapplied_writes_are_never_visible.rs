@@ -26,6 +26,7 @@ pub(super) fn unapplied_writes_are_never_visible(world: &mut World) {
     world.report.add("checked: values that were not applied", checked);
 }
 
+/// Returns the value that an operation observed, or an empty slice if it observed none.
 fn seen(operation: &Operation) -> &[u8] {
     let value = match &operation.ending {
         Ending::Found(Some((_, value))) => value.as_ref(),

@@ -222,7 +222,7 @@ impl World {
             Err(Failure::Refused(_)) => "flushes refused",
         });
         let is_it = |it: &&mut Flush| (it.node, it.asked) == (node, asked) && it.ended.is_none();
-        let flush = self.watch.flushes.iter_mut().rfind(is_it).expect("it was begun");
+        let flush = self.watch.flushes.iter_mut().rfind(is_it).expect("the flush was requested");
         flush.ended = Some((self.now, result));
         for node in 0..self.options.node_count {
             if self.network.deaf[node] > 0 {

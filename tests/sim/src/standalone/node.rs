@@ -272,6 +272,7 @@ impl Node {
         }
     }
 
+    /// Runs the core, delivers its replies, and posts its messages to the other cores.
     pub(super) fn end_iteration(&mut self, id: usize) {
         let now = self.now;
         if self.options.has_expiry && self.rng.u8(..16) == 0 {

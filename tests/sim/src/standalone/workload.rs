@@ -30,6 +30,7 @@ const APPEND_ALL: &str =
     "for\t_,key\tin\tipairs(KEYS)do\tredis.call('append',key,ARGV[1])end\treturn\t1";
 const READ_ALL: &str = "return\tredis.call('mget',unpack(KEYS))";
 
+/// Returns the keys of a group, of which there are two to four.
 fn group(number: usize) -> Vec<String> {
     (0..2 + number % 3).map(|member| format!("group-{number}-{member}")).collect()
 }
@@ -70,6 +71,7 @@ fn lists_in(reply: &Value) -> Option<Vec<List>> {
     }
 }
 
+/// Writes the initial data: the write-once keys and the key that clients rename.
 pub(super) async fn load(client: Connection) {
     let fillers = 0..client.node().options.filler_count;
     let lines = fillers.map(|it| format!("SET {} {}", filler(it), filler_value(it)));
@@ -86,6 +88,7 @@ pub(super) async fn read_all(client: Connection) {
     client.scan_keys().await;
 }
 
+/// Runs one client's sequence of random operations.
 pub(super) async fn client(client: Connection) {
     let options = client.node().options;
     for _ in 0..OPERATION_COUNT {
@@ -197,7 +200,8 @@ impl Connection {
         self.end(number, &self.exec(&lines, Vec::new()).await);
     }
 
-    /// Appends as a client without scripts would: `WATCH`, a read, and a transaction that sets the longer values.
+    /// Appends as a client without scripts would: `WATCH`, a read, and a transaction that sets the
+    /// longer values.
     async fn append_watched(&self, keys: &[String]) {
         let mut watches = Vec::new();
         for key in keys {

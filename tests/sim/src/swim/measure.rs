@@ -143,7 +143,7 @@ pub fn join(options: Options, count: usize) -> Join {
     simulation.input(joiner, Input::Join(&seeds));
     let joined = simulation.run_until(LIMIT * 5, Simulation::has_converged);
     Join {
-        converged_after: converged.expect("all find together"),
+        converged_after: converged.expect("the nodes converge"),
         datagram_count: stats.datagram_out_count,
         exchange_count: stats.exchange_out_count,
         late_join_after: joined.expect("all nodes know the joining node"),

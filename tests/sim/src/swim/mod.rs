@@ -142,7 +142,7 @@ impl Simulation {
             simulation.input(node, Input::Join(&[Self::address(0)]));
         }
         let converged = simulation.run_until(Duration::from_secs(120), Self::has_converged);
-        assert!(converged.is_some(), "{count} nodes find together");
+        assert!(converged.is_some(), "{count} nodes did not converge");
         simulation
     }
 
@@ -179,7 +179,7 @@ impl Simulation {
     /// Kills a node without notifying its peers.
     pub fn kill(&mut self, node: usize) {
         let node = &mut self.nodes[node];
-        assert!(node.swim.is_some(), "one dies once");
+        assert!(node.swim.is_some(), "the node is not running");
         node.swim = None;
         node.is_paused = false;
         node.held.clear();
@@ -195,9 +195,9 @@ impl Simulation {
     /// Like [`Simulation::start`], but with the given wall clock time.
     pub fn start_at_wall(&mut self, node: usize, address: SocketAddr, wall_ms: u64) {
         let it = &mut self.nodes[node];
-        assert!(it.swim.is_none(), "one starts what does not run");
+        assert!(it.swim.is_none(), "the node is already running");
         let before = self.by_address.insert(address, node);
-        assert_eq!(before, None, "an address is one node's");
+        assert_eq!(before, None, "the address is in use");
         it.own = Own { address, run: wall_ms, ..it.own };
         it.start_count += 1;
         let name = [node as u64, it.start_count].map(u64::to_le_bytes).concat();
@@ -243,7 +243,7 @@ impl Simulation {
 
     /// Passes an event to a running node.
     pub fn input(&mut self, node: usize, input: Input<'_>) {
-        let swim = self.nodes[node].swim.as_mut().expect("it runs");
+        let swim = self.nodes[node].swim.as_mut().expect("the node is running");
         swim.handle(self.now, input);
         self.after(node);
     }
@@ -307,7 +307,7 @@ impl Simulation {
         let Some(swim) = &mut it.swim else { return };
         if swim.poll_timeout().is_some_and(|at| at <= self.now) {
             self.note(&[0, node as u64]);
-            let swim = self.nodes[node].swim.as_mut().expect("it runs");
+            let swim = self.nodes[node].swim.as_mut().expect("the node is running");
             swim.handle(self.now, Input::Timeout);
         }
         self.after(node);

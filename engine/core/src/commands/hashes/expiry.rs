@@ -153,6 +153,8 @@ pub(in crate::commands) fn expire_time_millis(call: &mut KeyCall<'_, '_>) -> Res
     reply_expiries(call, |at, _| at)
 }
 
+/// Replies with the values of the named fields. If `new` is `Some`, it becomes their expiry, where
+/// `Some(None)` removes the expiry.
 fn get_and_expire(
     call: &mut KeyCall<'_, '_>,
     names: Words<'_>,
@@ -215,8 +217,10 @@ fn parse_set(words: Words<'_>, now: WallTime) -> Result<SetOptions> {
     Ok(options)
 }
 
-/// `HSETEX key [NX | XX] [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL] FIELDS count field value ...`: 1 if all
-/// were set, 0 if none.
+/// `HSETEX key [NX | XX] [FNX | FXX] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]
+/// FIELDS count field value ...`
+///
+/// Replies with 1 if all fields were set, or 0 if none was.
 pub(in crate::commands) fn set_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
     let (options, pairs) = split_fields(&call.arguments[2..], 2)?;

@@ -73,6 +73,7 @@ impl ReplyBudget {
     }
 }
 
+/// Sets the field-value pairs of a request and returns the number of new fields.
 fn set_pairs(call: &mut KeyCall<'_, '_>, name: &str) -> Result<usize> {
     let (pairs, []) = call.arguments[2..].as_chunks() else {
         return Err(Failure::Arity(name.to_owned()));

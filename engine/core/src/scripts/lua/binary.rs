@@ -73,6 +73,7 @@ struct Format<'a> {
     alignment: usize,
 }
 
+/// One value of a format string: its option letter, its size and the padding before it.
 struct Item {
     option: u8,
     /// In bytes; 0 if it depends on the value.

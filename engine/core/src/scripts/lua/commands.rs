@@ -50,8 +50,8 @@ pub(super) struct Commands<'a, 's> {
 
 /// The interface of [`Commands`] for the interpreter, without its lifetimes.
 pub(super) trait Host {
-    /// Runs a command, and replaces `out` with its reply. Returns false if the writes of the script have become too
-    /// large.
+    /// Runs a command, and replaces `out` with its reply. Returns false if the writes of the script
+    /// have become too large.
     fn call(&mut self, words: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> bool;
 
     /// Returns true if the user may send a command. Fails if the command is unknown or has the

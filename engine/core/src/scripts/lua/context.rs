@@ -1,5 +1,6 @@
-//! The state of the running script that lives outside the interpreter: its limits, and the settings that it can change.
-//! All of it is reset for each script, because the clients of a core share one interpreter.
+//! The state of the running script that lives outside the interpreter: its limits, and the settings
+//! that it can change. All of it is reset for each script, because the clients of a core share one
+//! interpreter.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -77,7 +78,8 @@ impl Context {
         Error::runtime(error)
     }
 
-    /// Counts bytes that are copied out of the interpreter. Aborts the script beyond [`OUTPUT_BYTES_MAX`].
+    /// Counts bytes that are copied out of the interpreter. Aborts the script beyond
+    /// [`OUTPUT_BYTES_MAX`].
     pub(super) fn count_output(&self, len: usize) -> Result<()> {
         let left = self.output_bytes_left.get().checked_sub(len);
         self.output_bytes_left.set(left.ok_or_else(|| self.abort(TOO_MUCH_MEMORY))?);

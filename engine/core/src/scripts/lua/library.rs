@@ -74,7 +74,8 @@ fn collect_garbage(call: &Call<'_>) -> Result<Value> {
     }
 }
 
-/// Seeds the generator of POSIX `srand48`, which Valkey uses, so that a seed gives the same sequence.
+/// Seeds the generator of POSIX `srand48`, which Valkey uses, so that a seed gives the same
+/// sequence.
 fn seed_random(call: &Call<'_>) -> Result<()> {
     let seed = call.integer(1)?.cast_unsigned() & 0xffff_ffff;
     call.context.random_state.set(Some(seed << 16 | 0x330e));

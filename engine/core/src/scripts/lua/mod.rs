@@ -1,12 +1,15 @@
 //! Runs scripts in Luau, a dialect of Lua 5.1 that is designed for untrusted code.
 //!
-//! Lua 5.1 has had no release since 2012, so each server that embeds it must patch its vulnerabilities. Luau is
-//! maintained, can be interrupted within loops, calls and patterns, and has read-only tables.
+//! Lua 5.1 has had no release since 2012, so each server that embeds it must patch its
+//! vulnerabilities. Luau is maintained, can be interrupted within loops, calls and patterns, and
+//! has read-only tables.
 //!
 //! # Invariants
 //!
-//! - A script behaves as in Valkey 9.1, or raises an error, or the difference is in the table in `clients.md`.
-//! - Nothing that a script does is visible to the next one, although they share the interpreter of their core.
+//! - A script behaves as in Valkey 9.1, or raises an error, or the difference is in the table in
+//!   `clients.md`.
+//! - Nothing that a script does is visible to the next one, although they share the interpreter of
+//!   their core.
 //! - A script that exceeds a limit fails, even if it catches the error.
 
 mod binary;

@@ -1,7 +1,8 @@
 //! Library functions that are written in Rust, with the argument checks and errors of Lua 5.1.
 //!
-//! mlua raises the error of a callback as a userdata, which a script cannot concatenate or match. A native function
-//! therefore returns a status and its results, and a wrapper in Lua raises the message as a string.
+//! mlua raises the error of a callback as a userdata, which a script cannot concatenate or match. A
+//! native function therefore returns a status and its results, and a wrapper in Lua raises the
+//! message as a string.
 
 use std::rc::Rc;
 

@@ -1,4 +1,5 @@
-//! The native part of the table `redis`, also named `server`. `prelude.luau` adds the functions that are written in Lua.
+//! The native part of the table `redis`, also named `server`. `prelude.luau` adds the functions
+//! that are written in Lua.
 
 use std::cell::Cell;
 use std::rc::Rc;

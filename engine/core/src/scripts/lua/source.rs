@@ -1,4 +1,5 @@
-//! The source text of a script: its shebang line, and the string escapes that Luau reads differently from Lua 5.1.
+//! The source text of a script: its shebang line, and the string escapes that Luau reads
+//! differently from Lua 5.1.
 
 use std::borrow::Cow;
 
@@ -13,8 +14,8 @@ use crate::job::Access;
 /// interrupted.
 pub(super) const SCRIPT_BYTES_MAX: usize = 256 << 10;
 
-/// Compiles Lua 5.1 source with `globals` as its environment. Bytecode is never accepted: the interpreter does not
-/// verify it, so it could read and write the memory of the process.
+/// Compiles Lua 5.1 source with `globals` as its environment. Bytecode is never accepted: the
+/// interpreter does not verify it, so it could read and write the memory of the process.
 pub(super) fn compile(
     lua: &Lua,
     source: &[u8],
@@ -31,8 +32,8 @@ pub(super) fn compile(
     chunk.set_environment(globals.clone()).into_function()
 }
 
-/// Parses a first line such as `#!lua flags=no-writes`. Returns the access that it allows, and the rest of the script
-/// from the end of that line on, so that line numbers are preserved.
+/// Parses a first line such as `#!lua flags=no-writes`. Returns the access that it allows, and the
+/// rest of the script from the end of that line on, so that line numbers are preserved.
 pub(super) fn split_shebang(script: &[u8]) -> Result<(Access, &[u8]), Failure> {
     if !script.starts_with(b"#!") {
         return Ok((Access::Write, script));
@@ -62,8 +63,8 @@ pub(super) fn split_shebang(script: &[u8]) -> Result<(Access, &[u8]), Failure> {
     Ok((access, body))
 }
 
-/// In Lua 5.1 `\x`, `\u` and `\z` in a quoted string stand for these letters; in Luau they begin escapes. Removes the
-/// backslash. Linear in the length of the source.
+/// In Lua 5.1, `\x`, `\u` and `\z` in a quoted string stand for these letters, but in Luau they
+/// begin escapes. Removes the backslash. Linear in the length of the source.
 fn without_new_escapes(source: &[u8]) -> Cow<'_, [u8]> {
     let is_new_escape = |rest: &[u8]| matches!(rest, [b'\\', b'x' | b'u' | b'z', ..]);
     if !source.windows(2).any(is_new_escape) {

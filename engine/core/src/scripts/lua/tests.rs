@@ -111,7 +111,8 @@ fn settings_end_with_their_script() {
     assert_ne!(draw_after_seeding(), draw_after_seeding());
 }
 
-/// The time limit is 500 readings of the clock here. Each script does most of its work in one native call.
+/// The time limit is 500 readings of the clock here. Each script does most of its work in one
+/// native call.
 #[test]
 fn time_limit_holds_within_native_calls() {
     let mut shard = shard(Duration::from_micros(100));

@@ -62,6 +62,7 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     }
 }
 
+/// A blocking RESP connection to a node.
 struct Connection {
     stream: Box<dyn Wire>,
     unread: Vec<u8>,
@@ -84,6 +85,7 @@ impl Connection {
         Ok(connection)
     }
 
+    /// Sends a command and converts an error reply into an error.
     fn expect(&mut self, words: &[&str]) -> Result<Value, String> {
         match self.ask(words)? {
             Value::Error(text) => Err(String::from_utf8_lossy(&text).into_owned()),

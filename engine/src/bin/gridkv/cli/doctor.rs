@@ -47,6 +47,7 @@ impl Report {
         }
     }
 
+    /// Reports a pass if `is_fine` is true, and otherwise the given finding with its remedy.
     fn judge(&mut self, is_fine: bool, otherwise: Finding, what: impl Display, remedy: &str) {
         let (finding, remedy) = if is_fine { (Finding::Pass, "") } else { (otherwise, remedy) };
         self.add(finding, what, remedy);

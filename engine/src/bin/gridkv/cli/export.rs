@@ -63,6 +63,7 @@ fn export(file: &str, from: &str) -> Result<Exported, String> {
     exported
 }
 
+/// Streams a dump from the node into the file at `part`, then verifies the file.
 fn export_to(part: &str, from: &str) -> Result<Exported, String> {
     let mut stream = open(from)?;
     let broken = |error: std::io::Error| format!("{from}: {error}");

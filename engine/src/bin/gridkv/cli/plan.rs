@@ -76,6 +76,7 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     ExitCode::SUCCESS
 }
 
+/// Builds the plan from the snapshots and the members file named on the command line.
 fn make(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
     let mut config = Config::default();
     for (name, flag) in [("replicas", "replicas"), ("min_copies", "min-copies")] {
@@ -125,6 +126,7 @@ fn members(text: &str, file: &str, defaults: &Config) -> Result<Vec<Member>, Str
     Ok(members)
 }
 
+/// Parses one line of the members file. `place` names the line in error messages.
 fn member(words: &[&str], place: &str, mut config: Config) -> Result<Member, String> {
     let [name, address, key, options @ ..] = words else {
         return Err(format!("{place}: expected NAME ADDRESS PUBLIC_KEY"));

@@ -35,6 +35,7 @@ const FORMAT: u64 = 1;
 /// Maximum size of a plan file, in bytes.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
+/// The inputs that all members of a new cluster restore from.
 pub(super) struct Plan {
     pub(super) window: Window,
     pub(super) topology: Topology,
@@ -52,6 +53,7 @@ pub(super) struct PlannedSource {
     pub(super) slots: Vec<(u16, u16)>,
 }
 
+/// The serialized form of a `Plan`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Written {

@@ -89,6 +89,7 @@ fn refuse_used(to: &Path) -> Result<(), String> {
     Ok(())
 }
 
+/// Restores all slots of the snapshots into one directory.
 fn restore_all(matches: &ArgMatches, to: &Path) -> Result<(), String> {
     let sources = Sources::open(matches, to)?;
     sources.check_coverage(matches)?;
@@ -103,6 +104,7 @@ fn restore_all(matches: &ArgMatches, to: &Path) -> Result<(), String> {
     work.make(matches, to)
 }
 
+/// Restores the slots of one member of a plan, and moves the member's key into the directory.
 fn restore_member(matches: &ArgMatches, plan: &Plan, to: &Path) -> Result<(), String> {
     let identity = Path::new(required(matches, "identity"));
     let member = member_of(plan, identity)?;
@@ -249,6 +251,7 @@ impl Restore<'_> {
         self.report(&restored?, &to.display().to_string())
     }
 
+    /// Writes the records and the additional files into the temporary directory, and syncs it.
     fn fill(&self, partial: &Path) -> Result<Restored, String> {
         let created = Directory::create_as(partial, &self.new, self.id);
         let directory = created.map_err(|error| describe(&error))?;

@@ -220,6 +220,7 @@ impl Scratch {
         })
     }
 
+    /// Fetches the metadata of a remote snapshot, and checks it against the receipt.
     fn open(&self, part: UploadedPart) -> Result<Source, String> {
         let (receipt, path) = (part.receipt(&*self.store)?, self.path.join(&part.owner));
         std::fs::create_dir(&path).map_err(unwritable(&path))?;

@@ -21,6 +21,7 @@ const LARGE_REQUEST_BYTES: usize = 64 << 10;
 /// Errors that mean the request was not applied and may succeed if retried.
 const TRANSIENT_ERRORS: [&str; 3] = ["NOQUORUM ", "LOADING ", "TRYAGAIN "];
 
+/// A connection that pipelines writes to a node and retries those that fail transiently.
 pub(super) struct Target {
     address: String,
     stream: Box<dyn Wire>,
@@ -95,7 +96,8 @@ impl Target {
         self.send(&[b"RESTORE", key, time.as_bytes(), payload, b"REPLACE", b"ABSTTL"], key)
     }
 
-    /// Returns the number of keys that the node has evicted since it started; 0 without permission for `INFO`.
+    /// Returns the number of keys that the node has evicted since it started, or 0 without
+    /// permission for `INFO`.
     pub(super) fn evicted_count(&mut self) -> Result<u64, String> {
         let Value::Bulk(info) = self.ask(&[b"INFO", b"stats"])? else { return Ok(0) };
         let info = String::from_utf8_lossy(&info);
@@ -110,6 +112,7 @@ impl Target {
         std::mem::take(&mut self.refused)
     }
 
+    /// Queues a write to `key`, and flushes the batch if it is full.
     fn send(&mut self, words: &[&[u8]], key: &[u8]) -> Result<(), String> {
         let is_large = words.iter().map(|word| word.len()).sum::<usize>() >= LARGE_REQUEST_BYTES;
         if is_large {

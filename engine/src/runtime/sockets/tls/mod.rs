@@ -1,4 +1,5 @@
-//! TLS for clients and peers. Without the feature `tls`, its types are uninhabited and its options are rejected.
+//! TLS for clients and peers. Without the feature `tls`, its types are uninhabited and its options
+//! are rejected.
 
 #[cfg_attr(not(feature = "tls"), path = "disabled.rs")]
 mod enabled;

@@ -15,7 +15,7 @@ pub(in crate::standalone) fn subscribers_are_isolated(subscriber: &mut Subscribe
     while let Some(its) =
         expected.iter_mut().find(|its| its.front().is_some_and(|it| rest.starts_with(&it.1)))
     {
-        let (_, frames) = its.pop_front().expect("it has matched");
+        let (_, frames) = its.pop_front().expect("the queue is not empty");
         rest = &rest[frames.len()..];
     }
     let mut next = expected.iter().filter_map(|its| its.front());

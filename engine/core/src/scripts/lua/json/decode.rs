@@ -101,7 +101,8 @@ impl Decoder<'_> {
         )))
     }
 
-    /// Takes `token` as a key, reads the colon, and replaces `token` with the first one of the value.
+    /// Takes `token` as a key, reads the colon, and replaces `token` with the first token of the
+    /// value.
     fn key(&mut self, token: &mut Token) -> Result<LuaString> {
         let Token::Scalar(Value::String(key)) = &*token else {
             return Err(self.expected("object key string", token));

@@ -1,11 +1,13 @@
-//! `gridkv import`: copies the strings and hashes of a Redis or Valkey dump or append-only log to a running node.
+//! `gridkv import`: copies the strings and hashes of a Redis or Valkey dump or append-only log to a
+//! running node.
 //!
 //! 1. Validate all input, so that nothing of a corrupt file is written.
-//! 2. Replay the logged commands in this process ([`gridkv_core::aof`]), on the keys that they name.
+//! 2. Replay the logged commands in this process ([`gridkv_core::aof`]), on the keys that they
+//!    name.
 //! 3. Write the final value of each key. The other keys of the dump are streamed.
 //!
-//! A key is written exactly or not at all. Each skipped key is named, and makes the exit status 1 unless `--partial`
-//! is given. Every write replaces a whole key, so an import can be repeated.
+//! A key is written exactly or not at all. Each skipped key is named, and makes the exit status 1
+//! unless `--partial` is given. Every write replaces a whole key, so an import can be repeated.
 
 mod source;
 
@@ -112,6 +114,8 @@ fn now() -> WallTime {
     SystemTime::now().into()
 }
 
+/// Replays the logged commands in an in-memory store, starting from the keys of the dump that they
+/// name.
 fn replay(
     source: &Source,
     value_bytes_max: usize,

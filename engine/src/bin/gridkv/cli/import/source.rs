@@ -1,7 +1,7 @@
 //! The files of an import: a dump, an append-only file, or the parts that a manifest lists.
 //!
-//! All files are opened and measured once. Every pass therefore reads the same bytes, even if the server that wrote
-//! them is still appending or deletes them in a rewrite.
+//! All files are opened and measured once. Every pass therefore reads the same bytes, even if the
+//! server that wrote them is still appending or deletes them in a rewrite.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -66,6 +66,8 @@ impl Source {
         Ok(source)
     }
 
+    /// Parses a whole file, and records its dump length, its command count and the keys that its
+    /// commands name.
     fn validate(&mut self, part: &mut Part) -> io::Result<()> {
         let mut input = part.reader(0)?;
         let has_dump = !matches!(input.fill_buf()?.first(), None | Some(b'*' | b'#'));
