@@ -104,11 +104,11 @@ impl HybridClock {
         if ahead > drift_max { Err(DriftError { ahead, drift_max }) } else { Ok(()) }
     }
 
-    /// Advances the clock past `own`, a timestamp that this node issued itself. No drift limit
+    /// Advances the clock past `issued`, a timestamp that this node issued itself. No drift limit
     /// applies, because after the wall clock is set back, the node's own readings may be
     /// arbitrarily far ahead.
-    pub fn pass(&mut self, own: Timestamp) {
-        self.latest = self.latest.max(own);
+    pub fn pass(&mut self, issued: Timestamp) {
+        self.latest = self.latest.max(issued);
     }
 
     /// Sets the node number for subsequent versions. A joining node learns its number only after
@@ -179,11 +179,11 @@ mod tests {
     #[test]
     fn own_timestamp_is_passed_however_far_ahead() {
         let mut clock = clock();
-        let own = Timestamp::last_of(WallTime::from_millis(1 << 40));
-        clock.pass(own);
+        let issued = Timestamp::last_of(WallTime::from_millis(1 << 40));
+        clock.pass(issued);
         clock.pass(Timestamp::ZERO);
         let next = clock.tick(WallTime::from_millis(1_000)).timestamp;
-        assert!(next > own);
+        assert!(next > issued);
         assert_eq!(next.wall(), WallTime::from_millis((1 << 40) + 1));
     }
 

@@ -74,11 +74,11 @@ pub fn split(value_type: ValueType, bytes: &[u8]) -> (ValueType, &[u8], Receipts
     }
     let parse = || {
         let (number, rest) = bytes.split_last()?;
-        let own_type = ValueType::of_number((*number).into()).filter(|it| *it != value_type)?;
+        let inner_type = ValueType::of_number((*number).into()).filter(|it| *it != value_type)?;
         let (rest, len) = rest.split_last_chunk()?;
         let len = usize::try_from(u32::from_le_bytes(*len)).ok().filter(|it| *it <= BYTES_MAX)?;
         let (value, receipts) = rest.split_at(rest.len().checked_sub(len)?);
-        Some((own_type, value, Receipts(receipts)))
+        Some((inner_type, value, Receipts(receipts)))
     };
     parse().unwrap_or((ValueType::String, bytes, Receipts(&[])))
 }
@@ -128,9 +128,9 @@ mod tests {
                 until: WallTime::from_millis((*until).into()),
                 answer,
             });
-            let (kept_type, bytes) = join(ValueType::Hash, &value, receipts.clone()).unwrap();
-            prop_assert_eq!(kept_type == ValueType::Hash, all.is_empty());
-            let (found_type, found, found_receipts) = split(kept_type, &bytes);
+            let (stored_type, bytes) = join(ValueType::Hash, &value, receipts.clone()).unwrap();
+            prop_assert_eq!(stored_type == ValueType::Hash, all.is_empty());
+            let (found_type, found, found_receipts) = split(stored_type, &bytes);
             prop_assert_eq!((found_type, found), (ValueType::Hash, &value[..]));
             prop_assert!(found_receipts.eq(receipts));
         }

@@ -138,8 +138,8 @@ impl Builder {
     /// is proportional to its result. The index holds a second copy of each key in memory, not
     /// counted in `max_memory`. With `file`, all keys are read when the engine opens.
     #[must_use]
-    pub fn ordered_index(mut self, is_kept: bool) -> Self {
-        self.config.has_ordered_index = is_kept;
+    pub fn ordered_index(mut self, is_enabled: bool) -> Self {
+        self.config.has_ordered_index = is_enabled;
         self
     }
 

@@ -24,12 +24,12 @@ const PORTS_PER_PROCESS: u32 = 64;
 /// [`io::ErrorKind::AddrInUse`] if no port is free, or the kernel's error if `ip` is not a local
 /// address.
 pub fn free_address(ip: IpAddr) -> io::Result<SocketAddr> {
-    static ASKED_COUNT: AtomicU32 = AtomicU32::new(0);
+    static ATTEMPT_COUNT: AtomicU32 = AtomicU32::new(0);
     let ports = ports_outside(&ephemeral_ports());
     let port_count = u32::try_from(ports.len()).expect("the number of ports fits 32 bits");
     let first = std::process::id().wrapping_mul(PORTS_PER_PROCESS);
     for _ in 0..port_count {
-        let index = first.wrapping_add(ASKED_COUNT.fetch_add(1, Ordering::Relaxed)) % port_count;
+        let index = first.wrapping_add(ATTEMPT_COUNT.fetch_add(1, Ordering::Relaxed)) % port_count;
         let address = SocketAddr::new(ip, ports[index as usize]);
         match TcpListener::bind(address).and_then(|_| UdpSocket::bind(address)) {
             Ok(_) => return Ok(address),
@@ -51,10 +51,10 @@ fn ephemeral_ports() -> RangeInclusive<u16> {
     }
 }
 
-/// Returns the ports outside `chosen`, or all ports if that leaves none.
-fn ports_outside(chosen: &RangeInclusive<u16>) -> Vec<u16> {
+/// Returns the ports outside `ephemeral`, or all ports if that leaves none.
+fn ports_outside(ephemeral: &RangeInclusive<u16>) -> Vec<u16> {
     let all = PORT_MIN..=u16::MAX;
-    let outside: Vec<u16> = all.clone().filter(|port| !chosen.contains(port)).collect();
+    let outside: Vec<u16> = all.clone().filter(|port| !ephemeral.contains(port)).collect();
     if outside.is_empty() { all.collect() } else { outside }
 }
 
@@ -66,13 +66,16 @@ mod tests {
 
     #[test]
     fn free_addresses_avoid_ephemeral_ports() {
-        let chosen = ephemeral_ports();
+        let ephemeral = ephemeral_ports();
         let (one, other) =
             (free_address(Ipv4Addr::LOCALHOST.into()), free_address(Ipv4Addr::LOCALHOST.into()));
         let (one, other) = (one.unwrap().port(), other.unwrap().port());
         assert_ne!(one, other);
-        if chosen != (1_024..=u16::MAX) {
-            assert!(!chosen.contains(&one) && !chosen.contains(&other), "{one} {other} {chosen:?}");
+        if ephemeral != (1_024..=u16::MAX) {
+            assert!(
+                !ephemeral.contains(&one) && !ephemeral.contains(&other),
+                "{one} {other} {ephemeral:?}"
+            );
         }
         assert_eq!(ports_outside(&(32_768..=60_999)).len(), 22_768 + 4_536);
         assert_eq!(ports_outside(&(1_024..=u16::MAX)).len(), 55_536);

@@ -66,16 +66,16 @@ pub fn change_log(bytes: usize) -> (ChangeLog, ChangeReader) {
 impl ChangeLog {
     /// Appends a mutation that the store has applied.
     pub fn push(&mut self, mutation: &Mutation<'_>) {
-        self.push_as(CHANGED, mutation);
+        self.push_entry(CHANGED, mutation);
     }
 
     /// Appends an entry for the removal of all records up to a version.
     pub fn push_cleared(&mut self, through: Version) {
-        let nothing = Mutation::new(&[], None, through);
-        self.push_as(CLEARED, &nothing);
+        let marker = Mutation::new(&[], None, through);
+        self.push_entry(CLEARED, &marker);
     }
 
-    fn push_as(&mut self, kind: u8, mutation: &Mutation<'_>) {
+    fn push_entry(&mut self, kind: u8, mutation: &Mutation<'_>) {
         self.entry.clear();
         self.entry.push(kind);
         mutation::encode_into(mutation, &mut self.entry);
@@ -87,18 +87,20 @@ impl ChangeLog {
     pub fn settle(&mut self, appended: LogPosition, durable: LogPosition) -> bool {
         let next = self.log.next();
         match self.pending.back_mut() {
-            Some((position, until)) if *position == appended => *until = next,
-            Some((_, until)) if *until == next => {}
+            Some((position, visible_end)) if *position == appended => *visible_end = next,
+            Some((_, visible_end)) if *visible_end == next => {}
             None if self.visible.load(Ordering::Relaxed) == next.0 => {}
             _ => self.pending.push_back((appended, next)),
         }
         let mut visible = None;
-        while let Some((_, until)) = self.pending.front().filter(|(at, _)| *at <= durable) {
-            visible = Some(*until);
+        while let Some((_, visible_end)) =
+            self.pending.front().filter(|(required, _)| *required <= durable)
+        {
+            visible = Some(*visible_end);
             self.pending.pop_front();
         }
-        if let Some(until) = visible {
-            self.visible.store(until.0, Ordering::Release);
+        if let Some(visible_end) = visible {
+            self.visible.store(visible_end.0, Ordering::Release);
         }
         visible.is_some()
     }

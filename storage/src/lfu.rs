@@ -30,20 +30,20 @@ const RECORD_BYTES_TYPICAL: u64 = 128;
 /// Zipfian 0.8).
 const KEYS_PER_BLOCK: u64 = 16;
 /// Each counter is halved once per this many accesses per key.
-const USES_PER_KEY: u64 = 10;
+const ACCESSES_PER_KEY: u64 = 10;
 const WORDS_PER_BLOCK: usize = 8;
 /// Size of a block, in bytes.
 const CACHE_LINE_BYTES: usize = 64;
 const _: () = assert!(WORDS_PER_BLOCK * size_of::<u64>() == CACHE_LINE_BYTES);
 /// Maximum number of words halved per access. This is enough for values of half a megabyte, which
 /// take far longer to copy.
-const WORDS_PER_USE_MAX: u64 = 256;
+const WORDS_PER_ACCESS_MAX: u64 = 256;
 const BLOCK_COUNT_MIN: u64 = 16;
 const BLOCK_COUNT_MAX: u64 = 1 << 20;
 const BLOCK_COUNT_UNBOUNDED: u64 = 4_096;
 const ROW_COUNT: usize = 4;
 /// Mask that clears the bits which halving shifts from one counter into its neighbour.
-const HALVED: u64 = 0x7777_7777_7777_7777;
+const HALVING_MASK: u64 = 0x7777_7777_7777_7777;
 
 /// Approximate access counts of tokens.
 pub(crate) struct Sketch {
@@ -74,7 +74,7 @@ impl Sketch {
         let words = vec![0; (block_count + 1) * WORDS_PER_BLOCK].into_boxed_slice();
         let start = words.as_ptr().align_offset(CACHE_LINE_BYTES);
         assert!(start < WORDS_PER_BLOCK, "a cache line boundary lies within the first block");
-        let period = block_count as u64 * KEYS_PER_BLOCK * USES_PER_KEY;
+        let period = block_count as u64 * KEYS_PER_BLOCK * ACCESSES_PER_KEY;
         Self { words, start, block_count, period, due: 0, word_next: 0 }
     }
 
@@ -82,7 +82,8 @@ impl Sketch {
     pub(crate) fn set_key_count(&mut self, key_count: u64) {
         // With more keys than the sketch is sized for, slower ageing would saturate all counters.
         let key_count = key_count.clamp(1, self.block_count as u64 * KEYS_PER_BLOCK);
-        self.period = (key_count * USES_PER_KEY).max(self.word_count() as u64 / WORDS_PER_USE_MAX);
+        self.period =
+            (key_count * ACCESSES_PER_KEY).max(self.word_count() as u64 / WORDS_PER_ACCESS_MAX);
         self.due = self.due.min(self.period);
     }
 
@@ -155,7 +156,7 @@ impl Sketch {
         while self.due >= self.period {
             self.due -= self.period;
             let word = &mut self.words[self.start + self.word_next];
-            *word = (*word >> 1) & HALVED;
+            *word = (*word >> 1) & HALVING_MASK;
             // The number of words is a power of two.
             self.word_next = (self.word_next + 1) & (self.word_count() - 1);
         }
@@ -200,7 +201,7 @@ mod tests {
             sketch.record(token(1));
         }
         let key_count = sketch.block_count as u64 * KEYS_PER_BLOCK;
-        for number in 0..key_count * USES_PER_KEY * 4 {
+        for number in 0..key_count * ACCESSES_PER_KEY * 4 {
             sketch.record(token(2 + number % 3));
         }
         assert_eq!(sketch.frequency(token(1)), 0);
@@ -220,9 +221,9 @@ mod tests {
                 }
             }
         }
-        let often = |number: &u64| sketch.frequency(token(*number)) >= 7;
-        let hot = (0..key_count).filter(|number| number % 100 == 0).filter(often).count();
-        let cold = (0..key_count).filter(|number| number % 100 != 0).filter(often).count();
+        let is_frequent = |number: &u64| sketch.frequency(token(*number)) >= 7;
+        let hot = (0..key_count).filter(|number| number % 100 == 0).filter(is_frequent).count();
+        let cold = (0..key_count).filter(|number| number % 100 != 0).filter(is_frequent).count();
         assert!(hot >= 80, "{hot} of 82 hot keys stand out");
         assert!(cold <= 80, "{cold} of 8,110 cold keys stand out");
     }

@@ -35,13 +35,13 @@ impl AntiEntropy {
     /// Returns true if the current comparison may skip tombstones.
     pub(super) fn may_skip_tombstones(&self, versions: &impl Versions) -> bool {
         let section = self.pass.as_ref().map(|(at, _)| &self.sections[*at]);
-        let is_small = section.is_some_and(|it| it.is_stable() && it.peers.len() <= 2);
-        is_small && !self.is_incomplete && versions.is_disk_full()
+        let has_few_peers = section.is_some_and(|it| it.is_stable() && it.peers.len() <= 2);
+        has_few_peers && !self.is_incomplete && versions.is_disk_full()
     }
 
     /// Skips a tombstone, or a value that is about to expire, if this node has no record for its
     /// key. Returns true if the record was skipped.
-    pub(super) fn skips(
+    pub(super) fn try_skip(
         &mut self,
         now: Now,
         versions: &impl Versions,
@@ -52,21 +52,21 @@ impl AntiEntropy {
         {
             return false;
         }
-        let (token, mut is_known) = (view.placement.token(record.key), false);
+        let (token, mut has_record) = (view.placement.token(record.key), false);
         versions
-            .walk_versions(Stretch { first: token, last: token }, 1, &mut |_, _| is_known = true);
-        if !is_known {
+            .walk_versions(Stretch { first: token, last: token }, 1, &mut |_, _| has_record = true);
+        if !has_record {
             probe!(true, "tombstone skipped on a full disk");
             pass.refusal = Some(Reason::DiskFull);
             let peers = self.sections[*at].peers.iter_mut();
             peers.filter(|it| it.node == pass.peer).for_each(|it| it.has_skipped = true);
         }
-        !is_known
+        !has_record
     }
 
     /// Records that the peer sent a value at or below the fence, which a skipped tombstone may have
     /// deleted. Called before the record is merged.
-    pub(super) fn note_old_value(&mut self, record: &Mutation<'_>) {
+    pub(super) fn record_old_value(&mut self, record: &Mutation<'_>) {
         let (Some(view), Some((at, pass))) = (&self.view, &self.pass) else { return };
         if record.value.is_some() && record.version <= view.topology.collection.fence() {
             let peers = self.sections[*at].peers.iter_mut();

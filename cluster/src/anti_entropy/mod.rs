@@ -67,15 +67,15 @@ use crate::wire::comparison::ComparisonReply;
 use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, RequestId};
 
 /// First request ID used by anti-entropy. Coordinators use the IDs below it.
-const REQUEST_MIN: RequestId = 1 << 63;
+const REQUEST_ID_MIN: RequestId = 1 << 63;
 /// Delay before a failed comparison of a section with a peer is retried.
-const PAUSE: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Delay before comparing with a peer that has returned, so that catch-up can deliver the missed
 /// writes first.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// Allowance, on top of clock drift, for the age of writes that were in flight when a peer became
 /// unreachable.
-const MARGIN: Duration = Duration::from_secs(5);
+const IN_FLIGHT_MARGIN: Duration = Duration::from_secs(5);
 /// Interval at which completion is reported until the topology reflects it.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -129,8 +129,8 @@ pub trait Versions {
 /// one exists.
 fn only_version(versions: &impl Versions, token: Token) -> Option<Version> {
     let (mut only, mut count) = (None, 0);
-    let mut note = |_, version| (only, count) = (Some(version), count + 1);
-    versions.walk_versions(Stretch { first: token, last: token }, 1, &mut note);
+    let mut visit = |_, version| (only, count) = (Some(version), count + 1);
+    versions.walk_versions(Stretch { first: token, last: token }, 1, &mut visit);
     only.filter(|_| count == 1)
 }
 
@@ -146,7 +146,7 @@ pub enum AntiEntropyOutput {
         /// The request header, with the ID that the reply will carry.
         ask: PeerRequest,
         /// The serialized comparison request.
-        question: Archive,
+        query: Archive,
     },
     /// Merge a record into this core's local replica and pass the reply to
     /// [`AntiEntropy::on_merged`].
@@ -198,10 +198,10 @@ pub struct AntiEntropy {
     next_at: Option<Instant>,
     report_at: Option<Instant>,
     /// Rate limit: no request is sent before this time.
-    rests_until: Instant,
+    throttled_until: Instant,
     round: Round,
     /// While set, a comparison is due if its last successful run started before this time.
-    wanted_since: Option<Instant>,
+    required_since: Option<Instant>,
     /// IDs and start times of the most recent operator-requested repairs.
     repairs: VecDeque<(u64, Instant)>,
     rng: Rng,
@@ -221,14 +221,14 @@ impl AntiEntropy {
             sections: Vec::new(),
             is_incomplete: false,
             pass: None,
-            request: REQUEST_MIN,
+            request: REQUEST_ID_MIN,
             lost_at: BTreeMap::new(),
             opened_at,
             next_at: None,
             report_at: None,
-            rests_until: Instant::ZERO,
+            throttled_until: Instant::ZERO,
             round: Round::default(),
-            wanted_since: None,
+            required_since: None,
             repairs: VecDeque::new(),
             rng: Rng::with_seed(seed),
             stats: Stats::default(),
@@ -241,7 +241,7 @@ impl AntiEntropy {
     #[must_use]
     #[inline]
     pub const fn owns_request(request: RequestId) -> bool {
-        request >= REQUEST_MIN
+        request >= REQUEST_ID_MIN
     }
 
     /// Returns the counters since startup. A record that was fetched twice counts twice.
@@ -252,16 +252,16 @@ impl AntiEntropy {
 
     /// Returns true if this node has every surviving acknowledged write for the token.
     #[must_use]
-    pub fn is_whole(&self, token: Token) -> bool {
+    pub fn is_complete(&self, token: Token) -> bool {
         let at = self.sections.partition_point(|section| section.stretch.last < token);
         let section = self.sections.get(at).filter(|section| section.stretch.contains(token));
-        section.is_none_or(|section| section.is_whole(true))
+        section.is_none_or(|section| section.is_complete(true))
     }
 
     /// Returns the number of complete sections and the total number of sections.
     #[must_use]
-    pub fn whole_count(&self) -> (usize, usize) {
-        (self.sections.iter().filter(|it| it.is_whole(true)).count(), self.sections.len())
+    pub fn complete_count(&self) -> (usize, usize) {
+        (self.sections.iter().filter(|it| it.is_complete(true)).count(), self.sections.len())
     }
 
     /// Returns the progress of the comparisons with each peer.
@@ -291,9 +291,9 @@ impl AntiEntropy {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let pass = self.pass.as_ref().map(|(_, pass)| {
-            if pass.is_waiting() { pass.until } else { pass.until.min(self.rests_until) }
+            if pass.is_waiting() { pass.until } else { pass.until.min(self.throttled_until) }
         });
-        let next = self.next_at.filter(|_| pass.is_none()).map(|at| at.max(self.rests_until));
+        let next = self.next_at.filter(|_| pass.is_none()).map(|at| at.max(self.throttled_until));
         [pass, next, self.report_at, self.round.check_at].into_iter().flatten().min()
     }
 
@@ -302,15 +302,15 @@ impl AntiEntropy {
         assert!(self.outputs.is_empty(), "outputs are polled before the next event");
         let before = self.view.replace(Rc::clone(view));
         if before.as_ref().is_none_or(|before| before.epoch() != view.epoch()) {
-            self.cut_sections(now.at, view);
-            self.follow_round(now, view.topology.collection.round);
+            self.rebuild_sections(now.at, view);
+            self.adopt_round(now, view.topology.collection.round);
             self.expedite(now.at);
         }
         let was_reachable =
             |node: &NodeId| before.as_ref().is_some_and(|it| it.reachable.contains(node));
         for node in before.iter().flat_map(|before| before.reachable.difference(&view.reachable)) {
-            let gone_at = Timestamp::from_wall(now.wall);
-            let newer_than = self::before(gone_at, self.config.drift_max);
+            let lost_time = Timestamp::from_wall(now.wall);
+            let newer_than = self::before(lost_time, self.config.drift_max);
             self.lost_at.entry(*node).or_insert(newer_than);
         }
         for node in view.reachable.iter().filter(|node| !was_reachable(node)) {
@@ -328,7 +328,7 @@ impl AntiEntropy {
             pass.fail();
         }
         self.is_incomplete =
-            self.is_recovering() || self.sections.iter().any(|it| it.is_to_be_filled(view));
+            self.is_recovering() || self.sections.iter().any(|it| it.needs_backfill(view));
         self.report_at = self.is_incomplete.then_some(now.at);
         self.schedule();
     }
@@ -337,9 +337,9 @@ impl AntiEntropy {
     /// became unreachable.
     fn schedule_new_backfills(&mut self, now: Instant, before: &View, view: &View) {
         for section in &mut self.sections {
-            if section.is_to_be_filled(view) && !section.is_to_be_filled(before) {
-                let open = section.peers.iter_mut().filter(|peer| peer.merged == Merged::No);
-                open.for_each(|peer| peer.due_at = peer.due_at.min(now));
+            if section.needs_backfill(view) && !section.needs_backfill(before) {
+                let unmerged = section.peers.iter_mut().filter(|peer| peer.merged == Merged::No);
+                unmerged.for_each(|peer| peer.due_at = peer.due_at.min(now));
             }
         }
     }
@@ -356,26 +356,27 @@ impl AntiEntropy {
 
     /// Recomputes the sections for a new topology. Sections with unchanged replicas keep their
     /// state.
-    fn cut_sections(&mut self, now: Instant, view: &View) {
-        let cut = sections(view, &self.shards, self.config.quorums, self.config.section_slots, now);
-        let former = std::mem::replace(&mut self.sections, cut);
-        let mut former = former.into_iter().peekable();
+    fn rebuild_sections(&mut self, now: Instant, view: &View) {
+        let rebuilt =
+            sections(view, &self.shards, self.config.quorums, self.config.section_slots, now);
+        let previous = std::mem::replace(&mut self.sections, rebuilt);
+        let mut previous = previous.into_iter().peekable();
         let is_recovering = view.own.is_some_and(|own| view.is_recovering(own));
         for section in &mut self.sections {
             section.peers.iter_mut().for_each(|it| it.newer_than = self.opened_at);
             let is_before = |it: &Section| it.stretch.first < section.stretch.first;
-            while former.next_if(is_before).is_some() {}
-            let is_needed = is_recovering || section.is_to_be_filled(view);
-            let may_stay = |it: &Section| it.since == section.since || !is_needed;
-            let is_same = |it: &Section| it.stretch == section.stretch && may_stay(it);
-            if let Some(same) = former.next_if(is_same) {
-                section.take_over(same);
+            while previous.next_if(is_before).is_some() {}
+            let is_needed = is_recovering || section.needs_backfill(view);
+            let is_reusable = |it: &Section| it.since == section.since || !is_needed;
+            let is_same = |it: &Section| it.stretch == section.stretch && is_reusable(it);
+            if let Some(same) = previous.next_if(is_same) {
+                section.inherit_from(same);
             }
         }
         self.sections.iter_mut().for_each(|section| section.retry_comparisons(view, now));
         if let Some((at, pass)) = &mut self.pass {
             let section = self.sections.get(*at);
-            if section.is_none_or(|it| it.since != pass.since || !pass.is_of(it.stretch)) {
+            if section.is_none_or(|it| it.since != pass.since || !pass.covers(it.stretch)) {
                 self.pass = None;
             }
         }
@@ -390,27 +391,27 @@ impl AntiEntropy {
         reply: Reply,
         mutation: Option<&Mutation<'_>>,
     ) {
-        let (collected, doubted, passed_over) =
+        let (collected, trusted_through, ignored_up_to) =
             (self.collected(), self.trusted_deletions_through(), self.ignored_through());
         let needs_old = self.needs_old_records_of(from, versions);
         let Some((_, pass)) = &mut self.pass else { return };
         if reply.request != self.request || from != pass.peer {
             return;
         }
-        let ReplyKind::Compared { is_whole } = reply.kind else { return pass.fail() };
-        let Some(Ok(answer)) = mutation.map(ComparisonReply::decode) else { return pass.fail() };
+        let ReplyKind::Compared { is_complete } = reply.kind else { return pass.fail() };
+        let Some(Ok(response)) = mutation.map(ComparisonReply::decode) else { return pass.fail() };
         // An incomplete peer may have lost tombstones.
-        let is_known = !is_whole && !needs_old;
-        let passed_over = if is_whole { Version::ZERO } else { passed_over };
-        probe!(matches!(answer, ComparisonReply::Parts(_)), "copies that differ in some parts");
-        let merging_count = pass.on_answer(now.at, versions, is_whole, &answer);
-        if let ComparisonReply::Records(records) = &answer
-            && is_whole
+        let distrusts_old = !is_complete && !needs_old;
+        let ignored_up_to = if is_complete { Version::ZERO } else { ignored_up_to };
+        probe!(matches!(response, ComparisonReply::Parts(_)), "copies that differ in some parts");
+        let merging_count = pass.on_reply(now.at, versions, is_complete, &response);
+        if let ComparisonReply::Records(records) = &response
+            && is_complete
         {
-            let is_gone = |(token, version): &(Token, Version)| {
-                *version <= doubted && only_version(versions, *token) == Some(*version)
+            let is_deleted = |(token, version): &(Token, Version)| {
+                *version <= trusted_through && only_version(versions, *token) == Some(*version)
             };
-            for (token, version) in records.gone().filter(is_gone) {
+            for (token, version) in records.gone().filter(is_deleted) {
                 probe!(true, "deletions that were forgotten, and lost");
                 self.outputs.push_back(AntiEntropyOutput::Forget(token, version));
             }
@@ -419,10 +420,10 @@ impl AntiEntropy {
             return;
         }
         if let Some(rate) = self.config.rate {
-            self.rests_until = self.rests_until.max(now.at) + transfer_time(mutation, rate);
-            pass.rest(self.rests_until);
+            self.throttled_until = self.throttled_until.max(now.at) + transfer_time(mutation, rate);
+            pass.rest(self.throttled_until);
         }
-        let ComparisonReply::Records(records) = answer else {
+        let ComparisonReply::Records(records) = response else {
             unreachable!("only records are merged")
         };
         // Merge requests get their own request ID.
@@ -432,20 +433,20 @@ impl AntiEntropy {
         let may_skip = self.may_skip_tombstones(versions);
         for (archive, mutation) in records.iter().map_while(Result::ok) {
             // A tombstone or expired record may already be purged here but not yet on the peer.
-            let is_over = mutation.expires_at.is_some_and(|at| at <= now.wall);
-            let is_forgotten =
-                mutation.version <= collected && (mutation.value.is_none() || is_over || is_known);
-            let is_passed_over = mutation.version <= passed_over;
-            let is_unwanted = is_forgotten || is_passed_over;
-            if is_unwanted || may_skip && self.skips(now, versions, &mutation) {
+            let is_expired = mutation.expires_at.is_some_and(|at| at <= now.wall);
+            let is_purged = mutation.version <= collected
+                && (mutation.value.is_none() || is_expired || distrusts_old);
+            let is_ignored = mutation.version <= ignored_up_to;
+            let is_unwanted = is_purged || is_ignored;
+            if is_unwanted || may_skip && self.try_skip(now, versions, &mutation) {
                 if let Some((at, pass)) = &mut self.pass {
                     // A skipped value is fetched again until it has become a tombstone.
                     pass.on_merged(now.at, is_unwanted || mutation.value.is_none());
-                    self.sections[*at].has_passed_over |= is_passed_over;
+                    self.sections[*at].has_ignored_old |= is_ignored;
                 }
                 continue;
             }
-            self.note_old_value(&mutation);
+            self.record_old_value(&mutation);
             self.stats.records += 1;
             self.stats.record_bytes += archive.len() as u64;
             let mut record = rkyv::util::AlignedVec::with_capacity(archive.len());
@@ -462,19 +463,19 @@ impl AntiEntropy {
         }
         let Some((at, pass)) = &mut self.pass else { return };
         let section = &self.sections[*at];
-        let copy_count = section.peers.len() + usize::from(section.is_present);
+        let replica_count = section.peers.len() + usize::from(section.is_replica);
         // Versions that are ahead of a correct clock date from a time when it was wrong. A majority
         // of clocks may have been wrong and acknowledged such records, so a comparison may succeed
         // without them, but a recovery or backfill may not (seed 0x7cd47).
-        let is_in_time =
-            clock_error.is_none_or(|why| why == Why::VersionsAhead && !self.is_incomplete);
+        let trusts_clock =
+            clock_error.is_none_or(|error| error == Why::VersionsAhead && !self.is_incomplete);
         let is_merged = match reply.kind {
             ReplyKind::Written { .. } => true,
             // The record was written by a clock that was far ahead, and replicas reject it until
             // real time catches up. It can have been acknowledged only with a single replica, and
             // the node holding that replica stays. A slow local clock, however, rejects records
             // that all other replicas have.
-            ReplyKind::Refused { reason: Reason::Drift, .. } => copy_count > 1 && is_in_time,
+            ReplyKind::Refused { reason: Reason::Drift, .. } => replica_count > 1 && trusts_clock,
             _ => false,
         };
         if let ReplyKind::Refused { reason, .. } = reply.kind {
@@ -495,9 +496,9 @@ impl AntiEntropy {
     /// Starts comparisons that are due and sends the next request.
     pub fn advance(&mut self, now: Now, versions: &impl Versions) {
         loop {
-            let next_at = self.next_at.map(|at| at.max(self.rests_until));
+            let next_at = self.next_at.map(|at| at.max(self.throttled_until));
             if self.pass.is_none() && next_at.is_some_and(|at| at <= now.at) {
-                self.begin(now.at);
+                self.start_pass(now.at);
             }
             let Some((_, pass)) = &mut self.pass else { break };
             if pass.until <= now.at {
@@ -505,14 +506,14 @@ impl AntiEntropy {
             }
             match pass.progress() {
                 PassProgress::Waiting => break,
-                PassProgress::Ready if self.rests_until > now.at => break,
+                PassProgress::Ready if self.throttled_until > now.at => break,
                 PassProgress::Ready => {
                     self.ask(now.at, versions);
                     break;
                 }
-                ended => {
+                outcome => {
                     let (at, pass) = self.pass.take().expect("a pass has ended");
-                    self.end(now.at, at, &pass, ended);
+                    self.finish_pass(now.at, at, &pass, outcome);
                 }
             }
         }
@@ -531,7 +532,7 @@ impl AntiEntropy {
         self.report_at = self.is_incomplete.then_some(now + REPORT_INTERVAL);
         let is_recovering = self.is_recovering();
         let mut filled: Vec<Filled> = Vec::new();
-        let is_filled = |it: &&Section| it.is_to_be_filled(&view) && it.is_filled(is_recovering);
+        let is_filled = |it: &&Section| it.needs_backfill(&view) && it.is_filled(is_recovering);
         for Section { stretch, since, .. } in self.sections.iter().filter(is_filled) {
             let (first, last) = (stretch.first.slot().number(), stretch.last.slot().number());
             match filled.last_mut() {
@@ -544,8 +545,8 @@ impl AntiEntropy {
         if !filled.is_empty() {
             self.outputs.push_back(AntiEntropyOutput::Filled(filled));
         }
-        let mut present = self.sections.iter().filter(|it| it.is_present);
-        if is_recovering && present.all(|it| it.is_whole(true)) {
+        let mut current = self.sections.iter().filter(|it| it.is_replica);
+        if is_recovering && current.all(|it| it.is_complete(true)) {
             let unverified_count = self.sections.iter().filter(|it| it.is_unverified()).count();
             self.outputs.push_back(AntiEntropyOutput::CaughtUp { unverified_count });
         }
@@ -558,36 +559,36 @@ impl AntiEntropy {
 
     fn ask(&mut self, now: Instant, versions: &impl Versions) {
         let (_, pass) = self.pass.as_mut().expect("a pass is in progress");
-        let question = pass.ask(now, versions);
-        self.stats.questions += 1;
+        let query = pass.ask(now, versions);
+        self.stats.requests += 1;
         self.request += 1;
         self.outputs.push_back(AntiEntropyOutput::PeerRequest {
             to: pass.peer,
-            token: question.stretch.first,
+            token: query.stretch.first,
             ask: PeerRequest {
                 request: self.request,
                 epoch: pass.since,
                 kind: PeerRequestKind::Compare,
             },
-            question: Rc::new(question.encode()),
+            query: Rc::new(query.encode()),
         });
     }
 
     /// Starts the next comparison. Incomplete sections go first, then the most overdue.
-    fn begin(&mut self, now: Instant) {
+    fn start_pass(&mut self, now: Instant) {
         let Some(view) = self.view.clone() else { return };
         let is_recovering = self.is_recovering();
         let mut next = None;
         for (at, section) in self.sections.iter().enumerate() {
             let is_incomplete = self.is_incomplete
-                && if section.is_to_be_filled(&view) {
+                && if section.needs_backfill(&view) {
                     !section.is_filled(is_recovering)
                 } else {
-                    is_recovering && !section.is_whole(is_recovering)
+                    is_recovering && !section.is_complete(is_recovering)
                 };
             for peer in section.peers.iter().filter(|peer| peer.due_at <= now) {
                 let rank = (!is_incomplete, peer.due_at, at);
-                if next.is_none_or(|(before, _)| rank < before) && can_ask(&view, peer.node) {
+                if next.is_none_or(|(before, _)| rank < before) && is_available(&view, peer.node) {
                     next = Some((rank, peer.node));
                 }
             }
@@ -612,17 +613,17 @@ impl AntiEntropy {
     }
 
     /// Completes a comparison and schedules the next one.
-    fn end(&mut self, now: Instant, at: usize, pass: &Pass, ended: PassProgress) {
+    fn finish_pass(&mut self, now: Instant, at: usize, pass: &Pass, outcome: PassProgress) {
         let (node, started_at) = (pass.peer, pass.started_at);
         let Some(view) = self.view.clone() else { return };
         let (is_recovering, section) = (self.is_recovering(), &mut self.sections[at]);
-        let is_incomplete = is_recovering || section.is_to_be_filled(&view);
+        let is_incomplete = is_recovering || section.needs_backfill(&view);
         let peer = section.peers.iter_mut().find(|peer| peer.node == node);
         let peer = peer.expect("the compared peer is in its section");
         peer.refusal = pass.refusal;
-        if let PassProgress::Done { is_whole } = ended {
+        if let PassProgress::Done { is_complete } = outcome {
             self.stats.compared += 1;
-            self.round.count_work(now.saturating_since(started_at));
+            self.round.record_work(now.saturating_since(started_at));
             peer.failed_count = 0;
             let jitter = self.config.interval.mul_f64(self.rng.f64() / 5.0);
             peer.due_at = now + (self.config.interval - jitter);
@@ -631,19 +632,20 @@ impl AntiEntropy {
             // The peer may have received missing writes since the request.
             peer.merged = match peer.merged {
                 Merged::Complete => Merged::Complete,
-                _ if is_whole => Merged::Complete,
+                _ if is_complete => Merged::Complete,
                 _ => Merged::Incomplete,
             };
             section.recheck_skipped(node, now);
-            if is_incomplete && !section.is_whole(is_recovering) {
-                let unsure = section.peers.iter_mut().filter(|it| it.merged == Merged::Incomplete);
-                unsure.for_each(|it| it.due_at = it.due_at.min(now + REPORT_INTERVAL));
+            if is_incomplete && !section.is_complete(is_recovering) {
+                let incomplete =
+                    section.peers.iter_mut().filter(|it| it.merged == Merged::Incomplete);
+                incomplete.for_each(|it| it.due_at = it.due_at.min(now + REPORT_INTERVAL));
             }
             if let Some(at) = &mut self.report_at {
                 // Report immediately when all sections are done, otherwise once per second.
-                let is_done = |it: &Section| match it.is_to_be_filled(&view) {
+                let is_done = |it: &Section| match it.needs_backfill(&view) {
                     true => it.is_filled(is_recovering),
-                    false => !is_recovering || it.is_whole(is_recovering),
+                    false => !is_recovering || it.is_complete(is_recovering),
                 };
                 *at = if self.sections.iter().all(is_done) {
                     now
@@ -654,7 +656,7 @@ impl AntiEntropy {
         } else {
             self.stats.failed += 1;
             peer.failed_count = peer.failed_count.saturating_add(1);
-            peer.due_at = now + PAUSE;
+            peer.due_at = now + RETRY_DELAY;
         }
         self.expedite(now);
         self.schedule();
@@ -664,27 +666,27 @@ impl AntiEntropy {
     fn schedule(&mut self) {
         let Some(view) = &self.view else { return };
         let peers = self.sections.iter().flat_map(|section| &section.peers);
-        let reachable = peers.filter(|peer| can_ask(view, peer.node));
+        let reachable = peers.filter(|peer| is_available(view, peer.node));
         self.next_at = reachable.map(|peer| peer.due_at).min();
     }
 }
 
 /// Returns the time needed to transfer a reply at `rate` bytes per second.
 #[expect(clippy::cast_precision_loss, reason = "an approximate duration is sufficient")]
-fn transfer_time(answer: Option<&Mutation<'_>>, rate: u64) -> Duration {
-    let bytes = answer.and_then(|it| it.value).map_or(0, <[u8]>::len);
+fn transfer_time(response: Option<&Mutation<'_>>, rate: u64) -> Duration {
+    let bytes = response.and_then(|it| it.value).map_or(0, <[u8]>::len);
     Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64)
 }
 
 /// Returns true if the peer is reachable and not suspected.
-fn can_ask(view: &View, node: NodeId) -> bool {
+fn is_available(view: &View, node: NodeId) -> bool {
     view.reachable.contains(&node) && !view.suspected.contains(&node)
 }
 
 /// Returns `timestamp` minus the drift and a safety margin. All writes up to the result had arrived
 /// by `timestamp`.
 fn before(timestamp: Timestamp, drift_max: Duration) -> Timestamp {
-    let margin = u64::try_from((MARGIN + drift_max).as_millis())
+    let margin = u64::try_from((IN_FLIGHT_MARGIN + drift_max).as_millis())
         .expect("the margin fits 64 bits of milliseconds");
     Timestamp(timestamp.0.saturating_sub(margin << 16))
 }

@@ -19,7 +19,7 @@ impl AntiEntropy {
     /// Returns the version up to which peers are trusted about deletions. It is zero unless the
     /// store was replaced or the compared slots are being backfilled.
     pub(super) fn trusted_deletions_through(&self) -> Version {
-        let is_new = self.pass.as_ref().is_some_and(|(at, _)| !self.sections[*at].is_present);
+        let is_new = self.pass.as_ref().is_some_and(|(at, _)| !self.sections[*at].is_replica);
         let view = self.view.as_ref().filter(|_| self.is_recovering() || is_new);
         view.map_or(Version::ZERO, |view| view.topology.collection.collected())
     }

@@ -21,7 +21,7 @@ use super::digest::{Digest, PART_COUNT, Stretch};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::Instant;
 use crate::token::{ShardRange, Token};
-use crate::wire::comparison::{ComparisonReply, ComparisonRequest, Own};
+use crate::wire::comparison::{ComparisonReply, ComparisonRequest, Summary};
 use crate::wire::message::Reason;
 
 /// Maximum number of keys per digest. They are scanned without yielding.
@@ -40,16 +40,16 @@ pub(super) enum PassProgress {
     Ready,
     /// A reply or a merge is outstanding.
     Waiting,
-    /// All records are merged. `is_whole` is true if the peer was known to hold every write that it
+    /// All records are merged. `is_complete` is true if the peer was known to hold every write that it
     /// acknowledged.
-    Done { is_whole: bool },
+    Done { is_complete: bool },
     /// The comparison failed and must be repeated.
     Failed,
 }
 
 /// A range that has yet to be compared.
 #[derive(Clone, Copy, Debug)]
-struct Todo {
+struct PendingRange {
     stretch: Stretch,
     /// True if the replicas are known to differ in this range.
     differs: bool,
@@ -63,74 +63,77 @@ pub(super) struct Pass {
     shard_count: u16,
     /// Epoch in which the section's replica set last changed.
     pub(super) since: u64,
-    whole: Stretch,
+    section_range: Stretch,
     // Only records newer than this are compared. It is zero once all records are compared.
     newer_than: Timestamp,
     /// Stack of ranges to compare.
-    todo: Vec<Todo>,
+    pending: Vec<PendingRange>,
     // The range of the outstanding request.
-    asked: Option<Todo>,
+    in_flight: Option<PendingRange>,
     /// Number of merges in flight.
     merging: usize,
-    is_whole: bool,
+    is_complete: bool,
     has_failed: bool,
     /// The reason for the local store's most recent rejection of a record.
     pub(super) refusal: Option<Reason>,
     pub(super) started_at: Instant,
     /// Deadline for the next reply.
     pub(super) until: Instant,
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Pass {
     pub(super) fn new(
         peer: NodeId,
         shard_count: u16,
-        whole: Stretch,
+        section_range: Stretch,
         since: u64,
         newer_than: Timestamp,
         now: Instant,
-        patience: Duration,
+        timeout: Duration,
     ) -> Self {
         Self {
             peer,
             shard_count,
             since,
-            whole,
+            section_range,
             newer_than,
-            todo: vec![Todo { stretch: whole, differs: newer_than > Timestamp::ZERO }],
-            asked: None,
+            pending: vec![PendingRange {
+                stretch: section_range,
+                differs: newer_than > Timestamp::ZERO,
+            }],
+            in_flight: None,
             merging: 0,
-            is_whole: true,
+            is_complete: true,
             has_failed: false,
             refusal: None,
             started_at: now,
-            until: now + patience,
-            patience,
+            until: now + timeout,
+            timeout,
         }
     }
 
     /// Returns true if this pass covers exactly the range `stretch`.
-    pub(super) fn is_of(&self, stretch: Stretch) -> bool {
-        self.whole == stretch
+    pub(super) fn covers(&self, stretch: Stretch) -> bool {
+        self.section_range == stretch
     }
 
     pub(super) fn progress(&mut self) -> PassProgress {
         if self.has_failed {
             return PassProgress::Failed;
         }
-        if self.asked.is_some() {
+        if self.in_flight.is_some() {
             return PassProgress::Waiting;
         }
-        if self.todo.is_empty() && self.newer_than > Timestamp::ZERO {
+        if self.pending.is_empty() && self.newer_than > Timestamp::ZERO {
             self.newer_than = Timestamp::ZERO;
-            self.todo.push(Todo { stretch: self.whole, differs: false });
+            self.pending.push(PendingRange { stretch: self.section_range, differs: false });
         }
-        match (self.todo.is_empty(), self.merging) {
+        match (self.pending.is_empty(), self.merging) {
             // Records that are not merged yet would be returned again in the next reply.
             (_, 1..) => PassProgress::Waiting,
             (false, 0) => PassProgress::Ready,
-            (true, 0) => PassProgress::Done { is_whole: self.is_whole },
+            (true, 0) => PassProgress::Done { is_complete: self.is_complete },
         }
     }
 
@@ -140,20 +143,21 @@ impl Pass {
     ///
     /// Panics if no range is left or a request is outstanding.
     pub(super) fn ask(&mut self, now: Instant, versions: &impl Versions) -> ComparisonRequest {
-        assert!(self.asked.is_none(), "a pass has at most one outstanding request");
-        let Todo { mut stretch, differs } = self.todo.pop().expect("the pass has a range left");
+        assert!(self.in_flight.is_none(), "a pass has at most one outstanding request");
+        let PendingRange { mut stretch, differs } =
+            self.pending.pop().expect("the pass has a range left");
         let mut split = |stretch: &mut Stretch, last: Token| {
             if let Some(rest) = last.next().and_then(|first| Stretch::new(first, stretch.last)) {
-                self.todo.push(Todo { stretch: rest, differs });
+                self.pending.push(PendingRange { stretch: rest, differs });
                 stretch.last = last;
             }
         };
         let shard = ShardRange::owner(stretch.first, self.shard_count);
         split(&mut stretch, ShardRange::new(shard.0, self.shard_count).last());
-        let is_about_newer = self.newer_than > Timestamp::ZERO;
-        let count_max = if is_about_newer { NEWER_COUNT_MAX } else { VERSION_COUNT_MAX };
+        let is_recent_only = self.newer_than > Timestamp::ZERO;
+        let count_max = if is_recent_only { NEWER_COUNT_MAX } else { VERSION_COUNT_MAX };
         let (mut digest, mut own) = (Digest::default(), Vec::new());
-        let mut note = |token, version: Version| {
+        let mut visit = |token, version: Version| {
             if version.timestamp > self.newer_than {
                 digest.add(token, version);
                 if own.len() <= count_max {
@@ -161,53 +165,53 @@ impl Pass {
                 }
             }
         };
-        let next = versions.walk_versions(stretch, DIGEST_KEY_COUNT, &mut note);
+        let next = versions.walk_versions(stretch, DIGEST_KEY_COUNT, &mut visit);
         if let Some(next) = next.filter(|next| stretch.contains(*next)) {
             split(&mut stretch, Token(next.0 - 1));
         }
-        let is_short = own.len() <= count_max;
-        let own = if own.is_empty() || (differs && is_short) {
-            Own::Versions(own)
+        let fits = own.len() <= count_max;
+        let own = if own.is_empty() || (differs && fits) {
+            Summary::Versions(own)
         } else {
-            Own::Digest(digest)
+            Summary::Digest(digest)
         };
-        self.asked = Some(Todo { stretch, differs });
-        self.until = now + self.patience;
+        self.in_flight = Some(PendingRange { stretch, differs });
+        self.until = now + self.timeout;
         ComparisonRequest { stretch, newer_than: self.newer_than, own }
     }
 
-    /// Handles the peer's reply and returns the number of records to merge. `is_whole` is true if
+    /// Handles the peer's reply and returns the number of records to merge. `is_complete` is true if
     /// the peer is known to hold every write that it acknowledged in the range.
-    pub(super) fn on_answer(
+    pub(super) fn on_reply(
         &mut self,
         now: Instant,
         versions: &impl Versions,
-        is_whole: bool,
-        answer: &ComparisonReply<'_>,
+        is_complete: bool,
+        reply: &ComparisonReply<'_>,
     ) -> usize {
-        let Some(Todo { stretch, .. }) = self.asked.take() else { return 0 };
-        self.until = now + self.patience;
-        self.is_whole &= is_whole;
-        match answer {
+        let Some(PendingRange { stretch, .. }) = self.in_flight.take() else { return 0 };
+        self.until = now + self.timeout;
+        self.is_complete &= is_complete;
+        match reply {
             ComparisonReply::Same => {}
-            ComparisonReply::Parts(theirs) => {
+            ComparisonReply::Parts(remote) => {
                 let own = parts(versions, stretch, self.newer_than);
-                // Push in reverse order, because `todo` is a stack.
+                // Push in reverse order, because `pending` is a stack.
                 for at in (0..PART_COUNT).rev() {
-                    if let Some(stretch) = stretch.part(at).filter(|_| own[at] != theirs[at]) {
-                        self.todo.push(Todo { stretch, differs: true });
+                    if let Some(stretch) = stretch.part(at).filter(|_| own[at] != remote[at]) {
+                        self.pending.push(PendingRange { stretch, differs: true });
                     }
                 }
             }
             ComparisonReply::TooMany => {
                 let parts = (0..PART_COUNT).rev().filter_map(|at| stretch.part(at));
-                self.todo.extend(parts.map(|stretch| Todo { stretch, differs: false }));
+                self.pending.extend(parts.map(|stretch| PendingRange { stretch, differs: false }));
             }
             ComparisonReply::Records(records) => {
                 let rest = records.next.map(|first| Stretch::new(first, stretch.last));
                 match rest {
                     Some(Some(rest)) if rest.first > stretch.first => {
-                        self.todo.push(Todo { stretch: rest, differs: true });
+                        self.pending.push(PendingRange { stretch: rest, differs: true });
                     }
                     Some(_) => self.has_failed = true,
                     None => {}
@@ -229,17 +233,17 @@ impl Pass {
         assert!(self.merging > 0, "each record is merged once");
         self.merging -= 1;
         self.has_failed |= !is_merged;
-        self.until = now + self.patience;
+        self.until = now + self.timeout;
     }
 
     /// Extends the deadline, because the rate limit delays the next request until `until`.
     pub(super) fn rest(&mut self, until: Instant) {
-        self.until = self.until.max(until + self.patience);
+        self.until = self.until.max(until + self.timeout);
     }
 
     /// Returns true while a reply or a merge is outstanding.
     pub(super) const fn is_waiting(&self) -> bool {
-        self.asked.is_some() || self.merging > 0
+        self.in_flight.is_some() || self.merging > 0
     }
 
     /// Marks the comparison as failed.
@@ -276,7 +280,7 @@ pub fn compare(
     versions: &impl Versions,
     stretch: Stretch,
     newer_than: Timestamp,
-    theirs: Digest,
+    remote: Digest,
 ) -> ComparisonReply<'static> {
     let (mut own, mut parts) = (Digest::default(), vec![Digest::default(); PART_COUNT]);
     // The requester's digest covers at most a quarter of this budget. If this node has far more
@@ -289,7 +293,7 @@ pub fn compare(
     });
     if next.is_some_and(|next| stretch.contains(next)) {
         ComparisonReply::TooMany
-    } else if own == theirs {
+    } else if own == remote {
         ComparisonReply::Same
     } else {
         ComparisonReply::Parts(parts)

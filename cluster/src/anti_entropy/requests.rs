@@ -41,16 +41,16 @@ impl AntiEntropy {
     /// Starts repair `id` unless it has already started, and returns its progress. A repair
     /// compares all sections with all peers. Takes time linear in the number of sections.
     pub fn repair(&mut self, now: Instant, id: u64) -> RepairProgress {
-        let known = self.repairs.iter().find(|(known, _)| *known == id).map(|(_, at)| *at);
-        let since = known.unwrap_or(now);
-        if known.is_none() {
+        let existing = self.repairs.iter().find(|(existing, _)| *existing == id).map(|(_, at)| *at);
+        let since = existing.unwrap_or(now);
+        if existing.is_none() {
             self.repairs.truncate(REPAIR_COUNT_MAX - 1);
             self.repairs.push_front((id, now));
             let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);
             peers.for_each(|peer| peer.failed_count = 0);
         }
         // Repeated on every call, because a replica set change invalidates earlier comparisons.
-        self.want_since(now, since);
+        self.require_since(now, since);
         let mut by_node = BTreeMap::<NodeId, Vec<&Peer>>::new();
         for peer in self.sections.iter().flat_map(|it| &it.peers).filter(|peer| !peer.is_gone) {
             by_node.entry(peer.node).or_default().push(peer);
@@ -65,9 +65,9 @@ impl AntiEntropy {
                 && peers.iter().any(|it| it.failed_count > 0);
             // A comparison can succeed although it skipped tombstones or records too far in the
             // future.
-            let tried =
+            let attempted =
                 peers.iter().filter(|it| it.failed_count > 0 || it.is_compared_since(since));
-            let refusal = tried.filter_map(|it| it.refusal).find(|reason| {
+            let refusal = attempted.filter_map(|it| it.refusal).find(|reason| {
                 matches!(reason, Reason::OutOfMemory | Reason::DiskFull | Reason::Drift)
             });
             let obstacle = match refusal {
@@ -86,23 +86,23 @@ impl AntiEntropy {
 
     /// Requires each section to be compared with each peer in a pass that starts at or after
     /// `since`.
-    pub(super) fn want_since(&mut self, now: Instant, since: Instant) {
-        self.wanted_since = self.wanted_since.max(Some(since));
+    pub(super) fn require_since(&mut self, now: Instant, since: Instant) {
+        self.required_since = self.required_since.max(Some(since));
         self.expedite(now);
         self.schedule();
     }
 
     /// Makes the required comparisons due now, except those that are backing off after a failure.
     pub(super) fn expedite(&mut self, now: Instant) {
-        let Some(since) = self.wanted_since.take() else { return };
+        let Some(since) = self.required_since.take() else { return };
         let peers = self.sections.iter_mut().flat_map(|section| &mut section.peers);
         for peer in peers.filter(|peer| !peer.is_compared_since(since) && !peer.is_gone) {
-            self.wanted_since = Some(since);
+            self.required_since = Some(since);
             if peer.failed_count == 0 {
                 peer.due_at = peer.due_at.min(now);
             }
         }
-        if self.wanted_since.is_none() {
+        if self.required_since.is_none() {
             self.round.check_at = self.round.check_at.map(|at| at.min(now));
         }
     }

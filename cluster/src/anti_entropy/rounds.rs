@@ -60,9 +60,9 @@ pub(super) struct Round {
 
 impl Round {
     /// Adds the duration of a successful comparison.
-    pub(super) fn count_work(&mut self, took: Duration) {
+    pub(super) fn record_work(&mut self, elapsed: Duration) {
         if self.is_active {
-            self.work += took;
+            self.work += elapsed;
         }
     }
 }
@@ -73,18 +73,18 @@ impl Garbage {
     fn pause(self, last_work: Duration, member_count: usize) -> Option<Duration> {
         let keys_per_tombstone = self.key_count / self.tombstone_count.max(TOMBSTONE_COUNT_MIN);
         let factor = if self.is_urgent { 1 } else { keys_per_tombstone.max(WORK_FACTOR_MIN) };
-        let times =
+        let multiply =
             |time: Duration, count| time.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
-        let by_size = times(PAUSE_PER_RECORD, self.key_count + self.tombstone_count);
-        let by_work = times(last_work, factor).min(by_size);
-        let by_members = times(PAUSE_PER_MEMBER, member_count as u64);
+        let by_size = multiply(PAUSE_PER_RECORD, self.key_count + self.tombstone_count);
+        let by_work = multiply(last_work, factor).min(by_size);
+        let by_members = multiply(PAUSE_PER_MEMBER, member_count as u64);
         (self.tombstone_count > 0).then(|| by_work.max(by_members).max(PAUSE_MIN))
     }
 }
 
 impl AntiEntropy {
     /// Adopts the current round number from a new topology.
-    pub(super) fn follow_round(&mut self, now: Now, number: u64) {
+    pub(super) fn adopt_round(&mut self, now: Now, number: u64) {
         if self.round.number != number {
             self.round = Round {
                 number,
@@ -102,7 +102,7 @@ impl AntiEntropy {
     /// its own.
     pub fn join_round(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.round.is_active, true) {
-            self.want_since(now, self.round.started_at);
+            self.require_since(now, self.round.started_at);
         }
     }
 

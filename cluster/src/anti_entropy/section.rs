@@ -63,47 +63,48 @@ pub(super) struct Section {
     pub(super) since: u64,
     pub(super) peers: SmallVec<[Peer; 4]>,
     /// Number of complete replicas needed to intersect every write quorum.
-    needed: usize,
+    required_count: usize,
     /// True if this node is in the current replica set.
-    pub(super) is_present: bool,
+    pub(super) is_replica: bool,
     /// The next replica set, sorted; empty unless the slots are migrating.
     next: SmallVec<[NodeId; 4]>,
     /// True if old records of a recovering peer were ignored because another peer knows which of
     /// them were deleted.
-    pub(super) has_passed_over: bool,
+    pub(super) has_ignored_old: bool,
 }
 
 impl Section {
     /// Returns true if this node has every surviving acknowledged write. `is_recovering` is true if
     /// this node is itself recovering.
-    pub(super) fn is_whole(&self, is_recovering: bool) -> bool {
+    pub(super) fn is_complete(&self, is_recovering: bool) -> bool {
         let count = |merged| self.peers.iter().filter(|peer| peer.merged == merged).count();
-        let own = usize::from(self.is_present && !is_recovering);
-        let is_open = |peer: &Peer| peer.merged == Merged::No && !peer.is_gone;
-        let has_old = !self.has_passed_over || count(Merged::Complete) > 0;
-        own + count(Merged::Complete) >= self.needed || (has_old && !self.peers.iter().any(is_open))
+        let own = usize::from(self.is_replica && !is_recovering);
+        let is_pending = |peer: &Peer| peer.merged == Merged::No && !peer.is_gone;
+        let has_old_records = !self.has_ignored_old || count(Merged::Complete) > 0;
+        own + count(Merged::Complete) >= self.required_count
+            || (has_old_records && !self.peers.iter().any(is_pending))
     }
 
     /// Returns true if this node has backfilled the section: it is complete and has merged from all
     /// departing replicas, which may be the only holders of writes at level `one`.
     pub(super) fn is_filled(&self, is_recovering: bool) -> bool {
-        let goes = |peer: &&Peer| !self.next.contains(&peer.node) && !peer.is_gone;
-        let is_heard = |peer: &Peer| peer.merged != Merged::No;
-        self.is_whole(is_recovering) && self.peers.iter().filter(goes).all(is_heard)
+        let is_departing = |peer: &&Peer| !self.next.contains(&peer.node) && !peer.is_gone;
+        let is_merged = |peer: &Peer| peer.merged != Merged::No;
+        self.is_complete(is_recovering) && self.peers.iter().filter(is_departing).all(is_merged)
     }
 
     /// Returns true if this node must backfill the section before its slots can migrate. That
     /// applies to a new replica or, if none is added, to the first reachable remaining replicas up
     /// to a majority.
-    pub(super) fn is_to_be_filled(&self, view: &View) -> bool {
-        let comes = |node: &&NodeId| !self.is_peer(**node) && view.own != Some(**node);
+    pub(super) fn needs_backfill(&self, view: &View) -> bool {
+        let is_arriving = |node: &&NodeId| !self.is_peer(**node) && view.own != Some(**node);
         let Some(own) = view.own.filter(|own| self.next.contains(own)) else { return false };
-        if !self.is_present {
+        if !self.is_replica {
             return true;
         }
-        let stay = self.next.iter().filter(|node| view.reachable.contains(node));
-        let mut fill = stay.take(self.next.len() / 2 + 1);
-        self.next.iter().find(comes).is_none() && fill.any(|node| *node == own)
+        let remaining = self.next.iter().filter(|node| view.reachable.contains(node));
+        let mut backfillers = remaining.take(self.next.len() / 2 + 1);
+        self.next.iter().find(is_arriving).is_none() && backfillers.any(|node| *node == own)
     }
 
     /// Returns true if a peer with an intact store remains. Such a peer holds exactly the old
@@ -121,8 +122,8 @@ impl Section {
     /// Repeats the comparisons if old records were ignored and no intact peer remains to provide
     /// them.
     pub(super) fn retry_comparisons(&mut self, view: &View, now: Instant) {
-        if self.has_passed_over && !self.has_intact_peer(view) {
-            self.has_passed_over = false;
+        if self.has_ignored_old && !self.has_intact_peer(view) {
+            self.has_ignored_old = false;
             for peer in &mut self.peers {
                 (peer.merged, peer.due_at) = (Merged::No, now);
             }
@@ -131,7 +132,7 @@ impl Section {
 
     /// Returns true if this node is a current replica and the slots are not migrating.
     pub(super) fn is_stable(&self) -> bool {
-        self.is_present && self.next.is_empty()
+        self.is_replica && self.next.is_empty()
     }
 
     fn is_peer(&self, node: NodeId) -> bool {
@@ -139,16 +140,14 @@ impl Section {
     }
 
     /// Inherits the peer state of the section that this one replaces.
-    pub(super) fn take_over(&mut self, former: Self) {
-        let (is_same, former_has_passed_over) =
-            (former.since == self.since, former.has_passed_over);
-        if is_same || self.peers.iter().map(|it| it.node).eq(former.peers.iter().map(|it| it.node))
-        {
-            for (peer, former) in self.peers.iter_mut().zip(former.peers) {
-                *peer = Peer { is_gone: peer.is_gone, ..former };
+    pub(super) fn inherit_from(&mut self, old: Self) {
+        let (is_same, had_ignored_old) = (old.since == self.since, old.has_ignored_old);
+        if is_same || self.peers.iter().map(|it| it.node).eq(old.peers.iter().map(|it| it.node)) {
+            for (peer, old) in self.peers.iter_mut().zip(old.peers) {
+                *peer = Peer { is_gone: peer.is_gone, ..old };
             }
         }
-        self.has_passed_over = former_has_passed_over;
+        self.has_ignored_old = had_ignored_old;
         if !is_same {
             for peer in &mut self.peers {
                 (peer.merged, peer.started_at) = (Merged::No, None);
@@ -161,7 +160,8 @@ impl Section {
     /// Returns true if too few peers were known to be complete, so that the section counts as
     /// complete only because no other peers remain.
     pub(super) fn is_unverified(&self) -> bool {
-        self.peers.iter().filter(|peer| peer.merged == Merged::Complete).count() < self.needed
+        self.peers.iter().filter(|peer| peer.merged == Merged::Complete).count()
+            < self.required_count
     }
 }
 
@@ -175,13 +175,13 @@ pub(super) fn sections(
     due_at: Instant,
 ) -> Vec<Section> {
     let Some(own) = view.own else { return Vec::new() };
-    let bound = |token| bound(token, slots_max);
+    let section_limit = |token| section_limit(token, slots_max);
     let mut sections: Vec<Section> = Vec::new();
     for shard in shards {
         let mut at = Some(shard.first());
-        let begins_at = sections.len();
+        let shard_start = sections.len();
         while let Some(first) = at.filter(|first| *first <= shard.last()) {
-            let last = view.placement.run_end(first).min(shard.last()).min(bound(first));
+            let last = view.placement.run_end(first).min(shard.last()).min(section_limit(first));
             at = last.next();
             let set = view.placement.set(first);
             if !set.nodes().contains(&own) {
@@ -195,18 +195,18 @@ pub(super) fn sections(
                 next.extend(set.next());
                 next.sort_unstable();
             }
-            if let Some(before) = sections[begins_at..].last_mut()
-                && before.since == set.since()
-                && before.peers.iter().map(|peer| peer.node).eq(others.iter().copied())
-                && before.next == next
-                && before.stretch.last.next() == Some(first)
-                && bound(before.stretch.first) >= last
+            if let Some(previous) = sections[shard_start..].last_mut()
+                && previous.since == set.since()
+                && previous.peers.iter().map(|peer| peer.node).eq(others.iter().copied())
+                && previous.next == next
+                && previous.stretch.last.next() == Some(first)
+                && section_limit(previous.stretch.first) >= last
             {
-                before.stretch.last = last;
+                previous.stretch.last = last;
                 continue;
             }
             let count = set.present().len();
-            let acknowledged = (count / 2 + 1).min(quorums.to_write(count, 0));
+            let write_quorum = (count / 2 + 1).min(quorums.to_write(count, 0));
             let peer = |node| Peer {
                 node,
                 due_at,
@@ -224,10 +224,10 @@ pub(super) fn sections(
                 stretch: Stretch { first, last },
                 since: set.since(),
                 peers: others.into_iter().map(peer).collect(),
-                needed: (count + 1).saturating_sub(acknowledged).max(1),
-                is_present: set.present().contains(&own),
+                required_count: (count + 1).saturating_sub(write_quorum).max(1),
+                is_replica: set.present().contains(&own),
                 next,
-                has_passed_over: false,
+                has_ignored_old: false,
             });
         }
     }
@@ -235,7 +235,7 @@ pub(super) fn sections(
 }
 
 /// Returns the highest token that a section containing `first` may extend to.
-fn bound(first: Token, slots_max: u16) -> Token {
+fn section_limit(first: Token, slots_max: u16) -> Token {
     let slot = first.slot().number() | (slots_max - 1);
     crate::token::Slot::new(slot).expect("a section ends at a valid slot").last()
 }
@@ -288,7 +288,7 @@ mod tests {
             for (peer, merged) in section.peers.iter_mut().zip(merged) {
                 peer.merged = *merged;
             }
-            section.is_whole(true)
+            section.is_complete(true)
         };
         use Merged::{Complete, Incomplete, No};
         // Each write is on three of five replicas. This node may be one of them, so at least two of
@@ -302,6 +302,6 @@ mod tests {
         );
         let alone =
             sections(&view(1, 3, 1), &[ShardRange::WHOLE], Quorums::default(), 256, Instant::ZERO);
-        assert!(alone.iter().all(|it| it.is_whole(true)), "there are no peers");
+        assert!(alone.iter().all(|it| it.is_complete(true)), "there are no peers");
     }
 }

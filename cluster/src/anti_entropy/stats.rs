@@ -10,7 +10,7 @@ pub struct Stats {
     /// Comparisons that failed and had to restart.
     pub failed: u64,
     /// Requests sent to peers.
-    pub questions: u64,
+    pub requests: u64,
     /// Records fetched.
     pub records: u64,
     /// Bytes of the records fetched.
@@ -22,7 +22,7 @@ impl Stats {
     pub const fn add(&mut self, other: &Self) {
         self.compared += other.compared;
         self.failed += other.failed;
-        self.questions += other.questions;
+        self.requests += other.requests;
         self.records += other.records;
         self.record_bytes += other.record_bytes;
     }

@@ -9,7 +9,7 @@ use crate::token::Slot;
 use crate::topology::placement::Placement;
 use crate::topology::tests::{member, topology};
 use crate::topology::{Change, Topology};
-use crate::wire::comparison::{ComparisonReplyWriter, ComparisonRequest, Own};
+use crate::wire::comparison::{ComparisonReplyWriter, ComparisonRequest, Summary};
 
 const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(1),
@@ -70,16 +70,16 @@ fn replicas(count: u64) -> ReplicaData {
 /// Returns a replica's reply with at most `count` records.
 fn answer(
     replicas: &ReplicaData,
-    question: &ComparisonRequest,
+    query: &ComparisonRequest,
     count: usize,
 ) -> rkyv::util::AlignedVec {
-    let ComparisonRequest { stretch, newer_than, own } = question;
+    let ComparisonRequest { stretch, newer_than, own } = query;
     match own {
-        Own::Digest(digest) => {
+        Summary::Digest(digest) => {
             ComparisonReplyWriter::digests(&compare(replicas, *stretch, *newer_than, *digest))
                 .finish(None)
         }
-        Own::Versions(known) => {
+        Summary::Versions(known) => {
             let gone: Vec<_> = known
                 .iter()
                 .filter(|(token, _)| !replicas.0.contains_key(token))
@@ -180,13 +180,13 @@ impl Cluster {
 
     fn perform(&mut self, output: AntiEntropyOutput) {
         match output {
-            AntiEntropyOutput::PeerRequest { to, ask, question, .. } => {
-                let mutation = mutation::access(&question).unwrap();
-                let question = ComparisonRequest::decode(&mutation).unwrap();
-                let answer = answer(&self.replicas[&to.0], &question, 100);
+            AntiEntropyOutput::PeerRequest { to, ask, query, .. } => {
+                let mutation = mutation::access(&query).unwrap();
+                let query = ComparisonRequest::decode(&mutation).unwrap();
+                let answer = answer(&self.replicas[&to.0], &query, 100);
                 self.bytes += mutation.value.unwrap().len() + answer.len();
-                let is_whole = !self.recovering.contains(&to.0);
-                let reply = Reply::new(ask.request, ReplyKind::Compared { is_whole });
+                let is_complete = !self.recovering.contains(&to.0);
+                let reply = Reply::new(ask.request, ReplyKind::Compared { is_complete });
                 let answer = mutation::access(&answer).unwrap();
                 self.own.on_reply(self.now, &self.replicas[&self.number], to, reply, Some(&answer));
             }
@@ -220,8 +220,8 @@ impl Cluster {
 }
 
 fn recovering(count: u16) -> Topology {
-    let back = crate::topology::Member { store: 99, ..member(1) };
-    topology(count, 3).after(&Change::Join(back)).unwrap().unwrap()
+    let rejoined = crate::topology::Member { store: 99, ..member(1) };
+    topology(count, 3).after(&Change::Join(rejoined)).unwrap().unwrap()
 }
 
 #[test]
@@ -249,16 +249,16 @@ fn empty_node_recovers_and_resync_is_cheap() {
 #[test]
 fn differences_are_found_wherever_they_are() {
     let all = replicas(50_000);
-    let mut rotten = all.clone();
+    let mut diverged = all.clone();
     let tokens: Vec<Token> = all.0.keys().copied().collect();
     for at in (0..tokens.len()).step_by(997) {
         if at % 2 == 0 {
-            rotten.0.remove(&tokens[at]);
+            diverged.0.remove(&tokens[at]);
         } else {
-            rotten.0.insert(tokens[at], version(1));
+            diverged.0.insert(tokens[at], version(1));
         }
     }
-    let mut cluster = Cluster::new(topology(2, 3), &[rotten, all.clone()], Timestamp::ZERO);
+    let mut cluster = Cluster::new(topology(2, 3), &[diverged, all.clone()], Timestamp::ZERO);
     cluster.run();
     assert_eq!(cluster.replicas[&1], all);
     assert_eq!(cluster.own.stats().records, 51);
@@ -310,10 +310,10 @@ fn recovering_node_merges_from_enough_peers() {
     cluster.view(&[3]);
     cluster.run();
     assert_eq!(cluster.replicas[&1], cluster.replicas[&2]);
-    assert!(!cluster.has_caught_up && !cluster.own.is_whole(Token(5)));
+    assert!(!cluster.has_caught_up && !cluster.own.is_complete(Token(5)));
     cluster.view(&[]);
     cluster.pass_time(RECONNECT_DELAY);
-    assert!(cluster.has_caught_up && cluster.own.is_whole(Token(5)));
+    assert!(cluster.has_caught_up && cluster.own.is_complete(Token(5)));
 }
 
 #[test]
@@ -322,8 +322,8 @@ fn recovery_waits_for_enough_complete_peers() {
     one.0.insert(Token(5), version(7));
     other.0.insert(Token(6), version(8));
     let five = [ReplicaData::default(), one, other.clone(), other.clone(), other];
-    let back = crate::topology::Member { store: 99, ..member(1) };
-    let topology = topology(5, 5).after(&Change::Join(back)).unwrap().unwrap();
+    let rejoined = crate::topology::Member { store: 99, ..member(1) };
+    let topology = topology(5, 5).after(&Change::Join(rejoined)).unwrap().unwrap();
     let mut cluster = Cluster::new(topology, &five, Timestamp::ZERO);
     cluster.recovering = vec![2, 3];
     cluster.view(&[4]);
@@ -347,7 +347,7 @@ fn unresponsive_peer_is_retried_later() {
     assert_eq!(cluster.own.stats().failed, 0);
     cluster.pass_time(REPORT_INTERVAL / 2);
     assert_eq!(cluster.own.stats().failed, 1);
-    cluster.pass_time(PAUSE);
+    cluster.pass_time(RETRY_DELAY);
     assert_eq!(cluster.replicas[&1], cluster.replicas[&2]);
 }
 
@@ -427,8 +427,8 @@ fn lost_tombstone_revives_no_key() {
     let mut damaged = all.clone();
     damaged.0.extend([(Token(5), version(7)), (Token(6), version(9))]);
     let topology = collected(topology(3, 3), version(8));
-    let back = crate::topology::Member { store: 99, ..member(1) };
-    let recovering = topology.after(&Change::Join(back)).unwrap().unwrap();
+    let rejoined = crate::topology::Member { store: 99, ..member(1) };
+    let recovering = topology.after(&Change::Join(rejoined)).unwrap().unwrap();
     let three = [damaged.clone(), all.clone(), all.clone()];
     let mut cluster = Cluster::new(recovering, &three, Timestamp::ZERO);
     cluster.run();
@@ -453,15 +453,15 @@ fn old_records_need_a_source_knowing_deletions() {
     let all = replicas(300);
     let deleted: ReplicaData =
         ReplicaData(Slot::all().map(|slot| (slot.first(), version(7))).collect());
-    let mut set_back = all.clone();
-    set_back.0.extend(&deleted.0);
+    let mut rolled_back = all.clone();
+    rolled_back.0.extend(&deleted.0);
     let lost = |topology: &Topology, number| {
-        let back = crate::topology::Member { store: 99, ..member(number) };
-        topology.after(&Change::Join(back)).unwrap().unwrap()
+        let rejoined = crate::topology::Member { store: 99, ..member(number) };
+        topology.after(&Change::Join(rejoined)).unwrap().unwrap()
     };
     let topology = lost(&collected(topology(3, 3), version(8)), 3);
     let topology = topology.after(&Change::Join(member(4))).unwrap().unwrap();
-    let four = [all.clone(), all, set_back, ReplicaData::default()];
+    let four = [all.clone(), all, rolled_back, ReplicaData::default()];
     let mut cluster = Cluster::new(topology, &four, Timestamp::ZERO);
     cluster.recovering = vec![3];
     cluster.number = 4;
@@ -492,14 +492,14 @@ fn fetching_keeps_its_rate_limit() {
     let started = cluster.now.at;
     cluster.run();
     while !cluster.has_caught_up {
-        let took = cluster.now.at.saturating_since(started);
-        assert!(took < Duration::from_secs(60), "it ends");
+        let elapsed = cluster.now.at.saturating_since(started);
+        assert!(elapsed < Duration::from_secs(60), "it ends");
         cluster.pass_time(Duration::from_millis(50));
     }
     assert_eq!(cluster.replicas[&1], all[1]);
-    let took = cluster.now.at.saturating_since(started).as_secs();
-    let least = cluster.own.stats().record_bytes / rate;
-    assert!(least >= 5 && took >= least - 1, "{took} s for what takes {least} s");
+    let elapsed = cluster.now.at.saturating_since(started).as_secs();
+    let secs_min = cluster.own.stats().record_bytes / rate;
+    assert!(secs_min >= 5 && elapsed >= secs_min - 1, "{elapsed} s for what takes {secs_min} s");
 }
 
 /// Seed 0x43e7d2: slots that shrink from four replicas to three migrate once the first remaining
@@ -552,15 +552,15 @@ fn lagging_clock_does_not_fake_catching_up() {
 /// The node's clock is correct again, and it is not missing any write that it acknowledged.
 #[test]
 fn versions_ahead_stop_no_routine_comparison() {
-    for (why, does_end) in [(Why::VersionsAhead, true), (Why::ClockBehind, false)] {
+    for (error, succeeds) in [(Why::VersionsAhead, true), (Why::ClockBehind, false)] {
         let all = replicas(100);
         let three = [ReplicaData::default(), all.clone(), all];
         let mut cluster = Cluster::new(topology(3, 3), &three, Timestamp::ZERO);
-        cluster.refuses = Some(Some(why));
+        cluster.refuses = Some(Some(error));
         for _ in 0..10 {
             cluster.pass_time(RECONNECT_DELAY);
         }
-        assert_eq!(cluster.own.stats().failed == 0, does_end, "{why:?}");
+        assert_eq!(cluster.own.stats().failed == 0, succeeds, "{error:?}");
     }
 }
 
@@ -575,15 +575,15 @@ fn caught_up_records_split_no_missing_range() {
         pass.ask(Instant::ZERO, &own).own
     };
     let about_newer = first_question(version(5).timestamp);
-    assert!(matches!(about_newer, Own::Versions(known) if known.len() == 1_000));
-    assert!(matches!(first_question(Timestamp::ZERO), Own::Digest(_)));
+    assert!(matches!(about_newer, Summary::Versions(known) if known.len() == 1_000));
+    assert!(matches!(first_question(Timestamp::ZERO), Summary::Digest(_)));
 }
 
 /// Seed 0x5385b: long after its corruption was repaired, a node fetched a deleted record from a
 /// rolled-back peer.
 #[test]
 fn damaged_store_prefers_peers_that_lost_nothing() {
-    for (count, is_taken) in [(3, false), (2, true)] {
+    for (count, is_fetched) in [(3, false), (2, true)] {
         let mut all = vec![replicas(300); usize::from(count)];
         all[0].0.insert(DAMAGE, version(9));
         all[1].0.insert(Token(5), version(7));
@@ -591,6 +591,6 @@ fn damaged_store_prefers_peers_that_lost_nothing() {
         let mut cluster = Cluster::new(topology, &all, Timestamp::ZERO);
         cluster.recovering = vec![2];
         cluster.run();
-        assert_eq!(cluster.replicas[&1].0.contains_key(&Token(5)), is_taken, "{count} replicas");
+        assert_eq!(cluster.replicas[&1].0.contains_key(&Token(5)), is_fetched, "{count} replicas");
     }
 }

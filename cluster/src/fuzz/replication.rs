@@ -39,12 +39,12 @@ const REASONS: [Reason; 5] =
 /// Generates a node's initial view.
 fn view(source: &mut Source<'_>) -> View {
     let topology = topology(1 + u16::from(source.byte() % 4), 1 + source.byte() % 4);
-    seen_by(source, topology)
+    view_of(source, topology)
 }
 
 /// Generates a later view with different reachable members or a new topology.
-fn view_after(source: &mut Source<'_>, before: &View) -> View {
-    let topology = &before.topology;
+fn view_after(source: &mut Source<'_>, previous: &View) -> View {
+    let topology = &previous.topology;
     let number = 1 + u16::from(source.byte() % 6);
     let member = member(number);
     let change = match source.below(8) {
@@ -56,10 +56,10 @@ fn view_after(source: &mut Source<'_>, before: &View) -> View {
         _ => Change::Nothing,
     };
     let next = topology.after(&change).ok().flatten();
-    seen_by(source, next.unwrap_or_else(|| Topology::clone(topology)))
+    view_of(source, next.unwrap_or_else(|| Topology::clone(topology)))
 }
 
-fn seen_by(source: &mut Source<'_>, topology: Topology) -> View {
+fn view_of(source: &mut Source<'_>, topology: Topology) -> View {
     let topology = Arc::new(topology);
     let placement = Arc::new(Placement::new(&topology));
     let own = topology.by_node(NodeId(1)).map(Member::node).filter(|_| !source.is_rare(8));
@@ -83,7 +83,7 @@ fn archive(source: &mut Source<'_>, wall: WallTime) -> AlignedVec {
     mutation::encode(&Mutation::new(key, value, version(source, wall)).with_expiry(expires_at))
 }
 
-fn asking(source: &mut Source<'_>, epoch: u64) -> PeerRequest {
+fn peer_request(source: &mut Source<'_>, epoch: u64) -> PeerRequest {
     let request = source.number();
     let epoch = if source.is_rare(8) { source.number() } else { epoch };
     let kinds = [
@@ -97,7 +97,7 @@ fn asking(source: &mut Source<'_>, epoch: u64) -> PeerRequest {
     PeerRequest { request, epoch, kind: source.pick(&kinds) }
 }
 
-fn answering(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
+fn peer_reply(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
     let kind = match source.below(7) {
         0 => ReplyKind::Written { replaced: source.flag() },
         1 => ReplyKind::Found { is_in_order: source.flag() },
@@ -115,13 +115,13 @@ fn answering(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
 }
 
 /// Possibly corrupts a message body and decodes it. A message that cannot be parsed is dropped.
-fn on_the_wire(source: &mut Source<'_>, body: &[u8], hear: impl FnOnce(Message<'_>)) {
+fn on_the_wire(source: &mut Source<'_>, body: &[u8], deliver: impl FnOnce(Message<'_>)) {
     let mut damaged = body.to_vec();
     source.damage(&mut damaged);
     let mut body: AlignedVec = AlignedVec::new();
     body.extend_from_slice(&damaged);
     if let Some(Ok(message)) = message::read(&body).next() {
-        hear(message);
+        deliver(message);
     }
 }
 
@@ -130,12 +130,12 @@ struct Store {
     records: BTreeMap<Vec<u8>, AlignedVec>,
     promised: Version,
     floor: Version,
-    trouble: Option<Unready>,
+    fault: Option<Unready>,
 }
 
 impl Records for Store {
     fn latest<'a>(&'a mut self, _: Token, key: &'a [u8]) -> Result<Option<Mutation<'a>>, Unready> {
-        match self.trouble {
+        match self.fault {
             Some(Unready::Busy) => Err(Unready::Busy),
             _ => Ok(self.records.get(key).map(|it| mutation::access(it).expect("encoded here"))),
         }
@@ -147,19 +147,19 @@ impl Records for Store {
     }
 
     fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
-        if let Some(trouble) = self.trouble {
-            return Err(trouble);
+        if let Some(fault) = self.fault {
+            return Err(fault);
         }
         if mutation.version <= self.version(token, mutation.key)? {
             return Ok(Applied::Superseded);
         }
-        let before = self.records.insert(mutation.key.to_vec(), mutation::encode(mutation));
+        let previous = self.records.insert(mutation.key.to_vec(), mutation::encode(mutation));
         let is_live = |it: &AlignedVec| mutation::access(it).is_ok_and(|it| it.value.is_some());
-        Ok(Applied::Won { replaced: before.as_ref().is_some_and(is_live) })
+        Ok(Applied::Won { replaced: previous.as_ref().is_some_and(is_live) })
     }
 
     fn promise(&mut self, through: Version) -> Result<(), Unready> {
-        self.trouble.map_or(Ok(()), Err)?;
+        self.fault.map_or(Ok(()), Err)?;
         self.promised = self.promised.max(through);
         Ok(())
     }
@@ -177,7 +177,7 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
     let wall = WallTime::from_millis(1_700_000_000_000);
     let mut clock = HybridClock::new(NodeId(1), Timestamp::ZERO, CONFIG.drift_max);
     let (promised, floor) = (version(source, wall), Version::ZERO);
-    let mut store = Store { records: BTreeMap::new(), promised, floor, trouble: None };
+    let mut store = Store { records: BTreeMap::new(), promised, floor, fault: None };
     let mut replica = Replica::new(promised);
     let (mut view, mut wall) = (view(source), wall);
     while !source.is_empty() {
@@ -189,27 +189,31 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
         } else {
             wall + source.pause()
         };
-        store.trouble = match source.below(16) {
+        store.fault = match source.below(16) {
             0 => Some(Unready::Busy),
             1 => Some(Unready::Refused(Reason::DiskFull)),
             _ => None,
         };
-        let standings = [
+        let states = [
             ReplicaState::Serving,
             ReplicaState::Serving,
             ReplicaState::Frozen,
             ReplicaState::Empty,
         ];
-        let replica_state = source.pick(&standings);
+        let replica_state = source.pick(&states);
         let context = Context {
             started: WallTime::EPOCH,
             view: &view,
             replica_state,
-            is_whole: &|_| false,
+            is_complete: &|_| false,
             wall,
         };
         let mut body = Vec::new();
-        message::push_request(asking(source, view.epoch()), &archive(source, wall), &mut body);
+        message::push_request(
+            peer_request(source, view.epoch()),
+            &archive(source, wall),
+            &mut body,
+        );
         on_the_wire(source, &body, |message| {
             let Message::PeerRequest(ask, mutation) = message else { return };
             let token = view.placement.token(mutation.key);
@@ -229,8 +233,8 @@ struct Rig {
     /// Requested computations that the driver will complete later.
     computing: Vec<OpId>,
     keys: BTreeMap<OpId, &'static [u8]>,
-    begun: usize,
-    ended: usize,
+    started_count: usize,
+    completed_count: usize,
 }
 
 impl Rig {
@@ -245,8 +249,8 @@ impl Rig {
             log: Vec::new(),
             computing: Vec::new(),
             keys: BTreeMap::new(),
-            begun: 0,
-            ended: 0,
+            started_count: 0,
+            completed_count: 0,
         }
     }
 
@@ -272,9 +276,9 @@ impl Rig {
                 self.coordinator.on_heard(now, node, remote);
             }
             10 => {
-                let before = self.coordinator.view().cloned();
-                let next = match before {
-                    Some(before) => view_after(source, &before),
+                let previous = self.coordinator.view().cloned();
+                let next = match previous {
+                    Some(previous) => view_after(source, &previous),
                     None => view(source),
                 };
                 self.coordinator.on_view(now, next);
@@ -305,7 +309,7 @@ impl Rig {
         let op =
             self.coordinator.begin(self.now, crate::quorum::ClientId(0), token, key, level, work);
         self.keys.insert(op, key);
-        self.begun += 1;
+        self.started_count += 1;
     }
 
     fn answer(&mut self, source: &mut Source<'_>, node: NodeId) {
@@ -314,11 +318,11 @@ impl Rig {
         let (now, wall) = (self.now, self.now.wall);
         let archive = if source.flag() { archive(source, wall) } else { AlignedVec::new() };
         let mut body = Vec::new();
-        message::push_reply(answering(source, request, wall), &archive, &mut body);
+        message::push_reply(peer_reply(source, request, wall), &archive, &mut body);
         let coordinator = &mut self.coordinator;
         on_the_wire(source, &body, |message| {
             if let Message::Reply(reply, record) = message {
-                coordinator.on_answer(now, node, reply, record.as_ref());
+                coordinator.on_reply(now, node, reply, record.as_ref());
             }
         });
     }
@@ -333,7 +337,7 @@ impl Rig {
                 match output {
                     CoordinatorOutput::Send { ask, .. } => self.requests.push(ask.request),
                     CoordinatorOutput::Record { .. } | CoordinatorOutput::Done { .. } => {
-                        self.ended += 1;
+                        self.completed_count += 1;
                     }
                     CoordinatorOutput::Compute { op, .. } => computes.push_back(op),
                     CoordinatorOutput::Log { sequence, mutation } => {
@@ -358,7 +362,7 @@ impl Rig {
             }
         }
         self.requests.drain(..self.requests.len().saturating_sub(64));
-        assert!(self.ended <= self.begun, "an operation ends once");
+        assert!(self.completed_count <= self.started_count, "an operation ends once");
         // Bounded by the client operations plus one catch-up batch per peer.
         assert!(self.coordinator.op_count() <= CONFIG.op_count_max + 6 * LogSlice::COUNT_MAX);
     }

@@ -34,17 +34,18 @@ pub fn large_hash<'a>(record: &Mutation<'a>) -> Option<&'a [u8]> {
 pub fn between(base: &Mutation<'_>, new: &Mutation<'_>) -> Option<Archive> {
     let (old, value) = (Fields::of(large_hash(base)?), large_hash(new)?);
     let (mut set, mut removed, mut old) = (Vec::new(), Vec::new(), old.stored().peekable());
-    let gone = |field| Edit::Set(Field { value: &[], expires_at: None, ..field });
+    let name_only = |field| Edit::Set(Field { value: &[], expires_at: None, ..field });
     for field in Fields::of(value).stored() {
         if old.next_if_eq(&field).is_some() {
             continue;
         }
-        removed.extend(std::iter::from_fn(|| old.next_if(|it| it.name < field.name)).map(gone));
+        removed
+            .extend(std::iter::from_fn(|| old.next_if(|it| it.name < field.name)).map(name_only));
         if old.next_if(|it| it.name == field.name) != Some(field) {
             set.push(Edit::Set(field));
         }
     }
-    removed.extend(old.map(gone));
+    removed.extend(old.map(name_only));
     let mut delta = base.version.timestamp.0.to_le_bytes().to_vec();
     delta.extend(base.version.node.0.to_le_bytes());
     delta.extend(xxh3_64(value).to_le_bytes());
@@ -54,8 +55,8 @@ pub fn between(base: &Mutation<'_>, new: &Mutation<'_>) -> Option<Archive> {
     delta.extend((fields.len() as u64).to_le_bytes());
     Fields::default().write(&removed, None, None, &mut fields);
     delta.extend(fields);
-    let is_short = delta.len() <= value.len() / 2;
-    is_short.then(|| Rc::new(mutation::encode(&Mutation { value: Some(&delta), ..*new })))
+    let is_worthwhile = delta.len() <= value.len() / 2;
+    is_worthwhile.then(|| Rc::new(mutation::encode(&Mutation { value: Some(&delta), ..*new })))
 }
 
 /// Applies a delta and returns the new value. Returns `None` if the delta was not computed from
@@ -65,7 +66,7 @@ pub fn apply(base: &Mutation<'_>, delta: &[u8]) -> Option<Vec<u8>> {
     let (timestamp, rest) = delta.split_first_chunk()?;
     let (node, rest) = rest.split_first_chunk()?;
     let (numbers, fields) = rest.split_at_checked(24)?;
-    let [sum, key_expiry, set_len] =
+    let [checksum, key_expiry, set_len] =
         [0, 1, 2].map(|at| u64::from_le_bytes(numbers.as_chunks().0[at]));
     let timestamp = Timestamp(u64::from_le_bytes(*timestamp));
     if base.version != (Version { timestamp, node: NodeId(u16::from_le_bytes(*node)) }) {
@@ -78,5 +79,5 @@ pub fn apply(base: &Mutation<'_>, delta: &[u8]) -> Option<Vec<u8>> {
     Edit::normalize(&mut edits);
     let mut value = Vec::new();
     Fields::of(large_hash(base)?).write(&edits, time_of(key_expiry), None, &mut value);
-    (xxh3_64(&value) == sum).then_some(value)
+    (xxh3_64(&value) == checksum).then_some(value)
 }

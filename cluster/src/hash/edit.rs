@@ -37,22 +37,22 @@ impl<'a> Edit<'a> {
 }
 
 /// A segment of the new value.
-enum Piece<'a> {
+enum Segment<'a> {
     /// A run of unchanged fields: their indexes and their entries.
-    Kept(Range<usize>, &'a [u8]),
+    Unchanged(Range<usize>, &'a [u8]),
     New(Field<'a>),
 }
 
 /// The segments of the new value and their totals.
 #[derive(Default)]
 struct Plan<'a> {
-    pieces: SmallVec<[Piece<'a>; 8]>,
+    segments: SmallVec<[Segment<'a>; 8]>,
     count: usize,
     entry_bytes: usize,
     first_expiry: Option<u64>,
     /// End offset of the old entries used so far. It prevents reusing any bytes if the index is
     /// corrupt.
-    taken_bytes: usize,
+    consumed_bytes: usize,
 }
 
 impl<'a> Plan<'a> {
@@ -62,14 +62,14 @@ impl<'a> Plan<'a> {
             return;
         }
         let span = old.span(indexes.clone());
-        let entries = old.entries.get(span.start.max(self.taken_bytes)..span.end);
-        let entries = entries.inspect(|_| self.taken_bytes = span.end).unwrap_or_default();
+        let entries = old.entries.get(span.start.max(self.consumed_bytes)..span.end);
+        let entries = entries.inspect(|_| self.consumed_bytes = span.end).unwrap_or_default();
         self.count += indexes.len();
         self.entry_bytes += entries.len();
         if old.has_expiries() {
-            self.note_expiry(old.first_millis(indexes.clone()));
+            self.record_expiry_min(old.first_millis(indexes.clone()));
         }
-        self.pieces.push(Piece::Kept(indexes, entries));
+        self.segments.push(Segment::Unchanged(indexes, entries));
     }
 
     /// Like `keep`, but drops the fields that have expired by `now`.
@@ -86,11 +86,11 @@ impl<'a> Plan<'a> {
     fn add(&mut self, field: Field<'a>) {
         self.count += 1;
         self.entry_bytes += entry_len(&field);
-        self.note_expiry(millis_of(field.expires_at));
-        self.pieces.push(Piece::New(field));
+        self.record_expiry_min(millis_of(field.expires_at));
+        self.segments.push(Segment::New(field));
     }
 
-    fn note_expiry(&mut self, millis: u64) {
+    fn record_expiry_min(&mut self, millis: u64) {
         if millis < self.first_expiry.unwrap_or(NEVER) {
             self.first_expiry = Some(millis);
         }
@@ -98,18 +98,18 @@ impl<'a> Plan<'a> {
 
     /// Writes the flags, the field count and the end offsets.
     fn write_index(&self, old: &Fields<'_>, out: &mut Vec<u8>) {
-        let is_wide = needs_width(self.entry_bytes);
+        let is_wide = needs_wide_index(self.entry_bytes);
         let times = if self.first_expiry.is_some() { HAS_EXPIRIES } else { 0 };
         out.push(if is_wide { IS_WIDE } else { 0 } | times);
         push_number(out, self.count, is_wide);
         let mut end = 0;
-        for piece in &self.pieces {
-            match piece {
-                Piece::New(field) => {
+        for segment in &self.segments {
+            match segment {
+                Segment::New(field) => {
                     end += entry_len(field);
                     push_number(out, end, is_wide);
                 }
-                Piece::Kept(indexes, entries) => {
+                Segment::Unchanged(indexes, entries) => {
                     let (at, shift) = (out.len(), end.wrapping_sub(old.start(indexes.start)));
                     if is_wide == old.is_wide {
                         let width = width(is_wide);
@@ -128,10 +128,10 @@ impl<'a> Plan<'a> {
     fn write_times(&self, old: &Fields<'_>, key_expiry: Option<WallTime>, out: &mut Vec<u8>) {
         let Some(first) = self.first_expiry else { return };
         out.extend([millis_of(key_expiry), first].map(u64::to_le_bytes).as_flattened());
-        for piece in &self.pieces {
-            match piece {
-                Piece::New(field) => out.extend(millis_of(field.expires_at).to_le_bytes()),
-                Piece::Kept(indexes, _) => match old.times.get(LEADING_TIME_COUNT..) {
+        for segment in &self.segments {
+            match segment {
+                Segment::New(field) => out.extend(millis_of(field.expires_at).to_le_bytes()),
+                Segment::Unchanged(indexes, _) => match old.times.get(LEADING_TIME_COUNT..) {
                     Some(times) => out.extend(times[indexes.clone()].as_flattened()),
                     None => out.resize(out.len() + 8 * indexes.len(), 0xff),
                 },
@@ -170,10 +170,10 @@ impl<'a> Fields<'a> {
         out.reserve(plan.entry_bytes + 4 * plan.count + 32);
         plan.write_index(self, out);
         plan.write_times(self, key_expiry, out);
-        for piece in &plan.pieces {
-            match piece {
-                Piece::Kept(_, entries) => out.extend_from_slice(entries),
-                Piece::New(field) => entry_parts(field, |part| out.extend_from_slice(part)),
+        for segment in &plan.segments {
+            match segment {
+                Segment::Unchanged(_, entries) => out.extend_from_slice(entries),
+                Segment::New(field) => entry_parts(field, |part| out.extend_from_slice(part)),
             }
         }
         plan.count
@@ -189,20 +189,20 @@ impl<'a> Fields<'a> {
     /// Returns the earliest field expiry after one field's expiry is set to `new`, or after the
     /// field is removed if `new` is `None`. Returns `None` if no expiry would remain or the
     /// record's own expiry might change.
-    fn first_after(&self, found: Result<usize, usize>, new: Option<u64>) -> Option<u64> {
+    fn first_expiry_after(&self, found: Result<usize, usize>, new: Option<u64>) -> Option<u64> {
         let (first, old) =
             (u64::from_le_bytes(self.times[1]), found.ok().map(|index| self.millis(index)));
         if old == new {
             return Some(first);
         }
         (0..self.count).find(|index| Ok(*index) != found && self.millis(*index) == NEVER)?;
-        let of_others = match found {
+        let others_min = match found {
             Ok(index) if old == Some(first) => {
                 self.first_millis(0..index).min(self.first_millis(index + 1..self.count))
             }
             _ => first,
         };
-        Some(of_others.min(new.unwrap_or(NEVER))).filter(|it| *it != NEVER)
+        Some(others_min.min(new.unwrap_or(NEVER))).filter(|it| *it != NEVER)
     }
 
     /// Plans an in-place edit. Returns `None` if the edit needs [`Fields::write`]: the index format
@@ -218,7 +218,7 @@ impl<'a> Fields<'a> {
         };
         let first_expiry = match self.has_expiries() {
             true if self.has_expired(now) => return None,
-            true => Some(self.first_after(found, millis)?),
+            true => Some(self.first_expiry_after(found, millis)?),
             false if self.count == 0 || millis.is_some_and(|it| it != NEVER) => return None,
             false => None,
         };
@@ -240,7 +240,7 @@ impl<'a> Fields<'a> {
             old,
             new_len,
         };
-        let is_same_width = needs_width(entry_bytes - splice.old.len() + new_len) == is_wide;
+        let is_same_width = needs_wide_index(entry_bytes - splice.old.len() + new_len) == is_wide;
         (is_same_width && splice.new_count() > 0).then_some(splice)
     }
 }
@@ -276,21 +276,21 @@ impl Splice<'_> {
     }
 
     /// Returns the offset in the value at which the end of field `index` is stored.
-    const fn end_at(&self, index: usize) -> usize {
+    const fn end_offset(&self, index: usize) -> usize {
         1 + width(self.is_wide) * (1 + index)
     }
 
     /// Returns the offset of the expiry of field `index` in a value with `count` fields. The
     /// entries start after the last expiry.
-    const fn time_at(&self, count: usize, index: usize) -> usize {
-        self.end_at(count)
+    const fn expiry_offset(&self, count: usize, index: usize) -> usize {
+        self.end_offset(count)
             + if self.first_expiry.is_some() { 8 * (LEADING_TIME_COUNT + index) } else { 0 }
     }
 
     /// Returns the length of the value after the edit, in bytes.
     #[must_use]
     pub fn value_len(&self) -> usize {
-        self.time_at(self.new_count(), self.new_count()) + self.entry_bytes - self.old.len()
+        self.expiry_offset(self.new_count(), self.new_count()) + self.entry_bytes - self.old.len()
             + self.new_len
     }
 
@@ -304,16 +304,19 @@ impl Splice<'_> {
     pub fn apply(&self, bytes: &mut [u8]) {
         let (count, new_count, is_wide) = (self.count, self.new_count(), self.is_wide);
         let (entries_at, suffix_at) =
-            (self.time_at(count, count), self.index + usize::from(self.is_present));
-        let later = self.index + usize::from(self.millis.is_some());
-        let mut entry_at = self.time_at(new_count, new_count) + self.old.start;
+            (self.expiry_offset(count, count), self.index + usize::from(self.is_present));
+        let next_index = self.index + usize::from(self.millis.is_some());
+        let mut entry_at = self.expiry_offset(new_count, new_count) + self.old.start;
         // Three regions move: the later ends with the earlier expiries, the later expiries with the
         // earlier entries, and the later entries.
         let mut moves = [
-            (self.end_at(suffix_at)..self.time_at(count, self.index), self.end_at(later)),
             (
-                self.time_at(count, suffix_at)..entries_at + self.old.start,
-                self.time_at(new_count, later),
+                self.end_offset(suffix_at)..self.expiry_offset(count, self.index),
+                self.end_offset(next_index),
+            ),
+            (
+                self.expiry_offset(count, suffix_at)..entries_at + self.old.start,
+                self.expiry_offset(new_count, next_index),
             ),
             (entries_at + self.old.end..entries_at + self.entry_bytes, entry_at + self.new_len),
         ];
@@ -323,17 +326,24 @@ impl Splice<'_> {
         for (from, to) in moves.into_iter().filter(|(from, to)| from.start != *to) {
             bytes.copy_within(from, to);
         }
-        let later_ends = self.end_at(later)..self.end_at(self.new_count());
+        let later_ends = self.end_offset(next_index)..self.end_offset(self.new_count());
         add_to_all(&mut bytes[later_ends], self.new_len.wrapping_sub(self.old.len()), is_wide);
         set_number(&mut bytes[1..], self.new_count(), is_wide);
         if let Some(first) = self.first_expiry {
-            let own = self.millis.map(|it| (self.time_at(new_count, self.index), it));
-            for (at, millis) in own.into_iter().chain([(self.time_at(new_count, 0) - 8, first)]) {
+            let field_expiry =
+                self.millis.map(|it| (self.expiry_offset(new_count, self.index), it));
+            for (at, millis) in
+                field_expiry.into_iter().chain([(self.expiry_offset(new_count, 0) - 8, first)])
+            {
                 bytes[at..at + 8].copy_from_slice(&millis.to_le_bytes());
             }
         }
         let Some(field) = &self.field else { return };
-        set_number(&mut bytes[self.end_at(self.index)..], self.old.start + self.new_len, is_wide);
+        set_number(
+            &mut bytes[self.end_offset(self.index)..],
+            self.old.start + self.new_len,
+            is_wide,
+        );
         entry_parts(field, |part| {
             bytes[entry_at..][..part.len()].copy_from_slice(part);
             entry_at += part.len();
@@ -341,7 +351,7 @@ impl Splice<'_> {
     }
 }
 
-const fn needs_width(entry_bytes: usize) -> bool {
+const fn needs_wide_index(entry_bytes: usize) -> bool {
     entry_bytes > u16::MAX as usize
 }
 

@@ -140,16 +140,16 @@ impl<'a> Fields<'a> {
     /// Returns the key's own expiry, given the record's expiry.
     #[inline]
     #[must_use]
-    pub fn key_expiry(&self, of_record: Option<WallTime>) -> Option<WallTime> {
-        self.times.first().map_or(of_record, |at| time_of(u64::from_le_bytes(*at)))
+    pub fn key_expiry(&self, record_expires_at: Option<WallTime>) -> Option<WallTime> {
+        self.times.first().map_or(record_expires_at, |at| time_of(u64::from_le_bytes(*at)))
     }
 
     /// Returns the record's expiry, given the key's own expiry.
     #[must_use]
-    pub fn record_expiry(&self, of_key: Option<WallTime>) -> Option<WallTime> {
-        let of_fields = self.times.iter().skip(LEADING_TIME_COUNT);
-        let last = of_fields.map(|at| u64::from_le_bytes(*at)).max();
-        time_of(last.unwrap_or(NEVER).min(millis_of(of_key)))
+    pub fn record_expiry(&self, key_expires_at: Option<WallTime>) -> Option<WallTime> {
+        let field_times = self.times.iter().skip(LEADING_TIME_COUNT);
+        let last = field_times.map(|at| u64::from_le_bytes(*at)).max();
+        time_of(last.unwrap_or(NEVER).min(millis_of(key_expires_at)))
     }
 
     /// Returns the index of a field, or the index at which it would be inserted.
@@ -215,7 +215,7 @@ impl<'a> Fields<'a> {
     /// count.
     #[inline]
     fn start(&self, index: usize) -> usize {
-        index.checked_sub(1).map_or(0, |before| number_at(self.ends, before, self.is_wide))
+        index.checked_sub(1).map_or(0, |previous| number_at(self.ends, previous, self.is_wide))
     }
 
     #[inline]

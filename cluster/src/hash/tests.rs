@@ -9,39 +9,39 @@ use super::*;
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Mutation, ValueType};
 
-type Held = (Vec<u8>, Option<WallTime>);
-type Model = BTreeMap<Vec<u8>, Held>;
+type Entry = (Vec<u8>, Option<WallTime>);
+type Model = BTreeMap<Vec<u8>, Entry>;
 
 fn name() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![8 => vec(0_u8..3, 0..3), 1 => (126_usize..130).prop_map(|len| vec![1; len])]
 }
 
 /// Some generated values are large enough to require a wide index.
-fn held(expiring: f64) -> impl Strategy<Value = Held> {
+fn entry(expiring: f64) -> impl Strategy<Value = Entry> {
     let len = prop_oneof![6 => 0_usize..5, 2 => 3_000_usize..3_003, 1 => 32_700_usize..32_800];
     let expiry = option::weighted(expiring, (1_u64..6).prop_map(WallTime::from_millis));
     ((len, any::<u8>()).prop_map(|(len, byte)| vec![byte; len]), expiry)
 }
 
 fn model(expiring: f64) -> impl Strategy<Value = Model> {
-    btree_map(name(), held(expiring), 0..12)
+    btree_map(name(), entry(expiring), 0..12)
 }
 
-fn edit<'a>(name: &'a [u8], held: Option<&'a Held>) -> Edit<'a> {
-    let set = |(value, at): &'a Held| Edit::Set(Field { name, value, expires_at: *at });
-    held.map_or(Edit::Remove(name), set)
+fn edit<'a>(name: &'a [u8], entry: Option<&'a Entry>) -> Edit<'a> {
+    let set = |(value, at): &'a Entry| Edit::Set(Field { name, value, expires_at: *at });
+    entry.map_or(Edit::Remove(name), set)
 }
 
 fn encode(model: &Model, key_expiry: Option<WallTime>) -> Vec<u8> {
-    let edits: Vec<_> = model.iter().map(|(name, held)| edit(name, Some(held))).collect();
+    let edits: Vec<_> = model.iter().map(|(name, entry)| edit(name, Some(entry))).collect();
     let mut value = Vec::new();
     assert_eq!(Fields::default().write(&edits, key_expiry, None, &mut value), model.len());
     value
 }
 
-fn change(model: &mut Model, name: &[u8], held: Option<&Held>) {
-    match held {
-        Some(held) => model.insert(name.to_vec(), held.clone()),
+fn change(model: &mut Model, name: &[u8], entry: Option<&Entry>) {
+    match entry {
+        Some(entry) => model.insert(name.to_vec(), entry.clone()),
         None => model.remove(name),
     };
 }
@@ -79,18 +79,18 @@ proptest! {
         prop_assert_eq!(fields.next_expiry(now), live.iter().filter_map(|it| it.expires_at).min());
         let of_record = fields.record_expiry(key_expiry);
         prop_assert_eq!(fields.key_expiry(of_record), key_expiry);
-        let is_there = Some(now) < key_expiry && (model.is_empty() || !live.is_empty());
-        prop_assert_eq!(Some(now) < of_record, is_there);
+        let exists = Some(now) < key_expiry && (model.is_empty() || !live.is_empty());
+        prop_assert_eq!(Some(now) < of_record, exists);
     }
 
     #[test]
     fn edits_give_the_bytes_of_their_result(
-        mut model in model(0.2), changes in vec((name(), option::of(held(0.2))), 0..6), now in 0_u64..7,
+        mut model in model(0.2), changes in vec((name(), option::of(entry(0.2))), 0..6), now in 0_u64..7,
     ) {
         let (before, now) = (encode(&model, None), WallTime::from_millis(now));
         model.retain(|_, (_, at)| at.is_none_or(|at| at > now));
-        changes.iter().for_each(|(name, held)| change(&mut model, name, held.as_ref()));
-        let mut edits: SmallVec<[_; 8]> = changes.iter().map(|(name, held)| edit(name, held.as_ref())).collect();
+        changes.iter().for_each(|(name, entry)| change(&mut model, name, entry.as_ref()));
+        let mut edits: SmallVec<[_; 8]> = changes.iter().map(|(name, entry)| edit(name, entry.as_ref())).collect();
         Edit::normalize(&mut edits);
         let mut after = Vec::new();
         prop_assert_eq!(Fields::of(&before).write(&edits, None, Some(now), &mut after), model.len());
@@ -99,33 +99,33 @@ proptest! {
 
     #[test]
     fn splice_gives_the_bytes_of_its_result(
-        mut model in prop_oneof![model(0.01), model(0.4)], name in name(), mut held in option::of(held(0.4)), keeps: bool,
+        mut model in prop_oneof![model(0.01), model(0.4)], name in name(), mut entry in option::of(entry(0.4)), keeps: bool,
     ) {
         let mut bytes = encode(&model, None);
-        let kept = held.as_mut().zip(model.get(&name)).filter(|_| keeps);
+        let kept = entry.as_mut().zip(model.get(&name)).filter(|_| keeps);
         let retimed = kept.map(|(new, old)| { new.0.clone_from(&old.0); Edit::Expire(&name, new.1) });
-        let (fields, edit) = (Fields::of(&bytes), retimed.unwrap_or_else(|| edit(&name, held.as_ref())));
+        let (fields, edit) = (Fields::of(&bytes), retimed.unwrap_or_else(|| edit(&name, entry.as_ref())));
         let Some(splice) = fields.splice(edit, WallTime::EPOCH) else { return Ok(()) };
         let of_record = fields.record_expiry(None);
         prop_assert_eq!(splice.is_present(), model.contains_key(&name));
         bytes.resize(bytes.len().max(splice.value_len()), 0);
         splice.apply(&mut bytes);
-        change(&mut model, &name, held.as_ref());
+        change(&mut model, &name, entry.as_ref());
         prop_assert!(bytes[..splice.value_len()] == encode(&model, None));
         prop_assert_eq!(Fields::of(&bytes).record_expiry(None), of_record);
     }
 
     #[test]
     fn delta_rebuilds_the_value_from_its_base(
-        mut model in model(0.2), changes in vec((name(), option::of(held(0.2))), 0..4),
+        mut model in model(0.2), changes in vec((name(), option::of(entry(0.2))), 0..4),
     ) {
         model.insert(b"ballast".into(), (vec![0; 250_000], None));
         let before = encode(&model, None);
-        changes.iter().for_each(|(name, held)| change(&mut model, name, held.as_ref()));
+        changes.iter().for_each(|(name, entry)| change(&mut model, name, entry.as_ref()));
         let after = encode(&model, Some(WallTime::from_millis(7)));
         let archive = delta::between(&record(&before, 1), &record(&after, 2)).unwrap();
         let bytes = mutation::access(&archive).unwrap().value.unwrap();
-        let changed = changes.iter().map(|(name, held)| name.len() + held.as_ref().map_or(0, |it| it.0.len()));
+        let changed = changes.iter().map(|(name, entry)| name.len() + entry.as_ref().map_or(0, |it| it.0.len()));
         prop_assert!(bytes.len() <= changed.sum::<usize>() + 128);
         prop_assert!(delta::apply(&record(&before, 1), bytes) == Some(after));
         prop_assert!(delta::apply(&record(&before, 3), bytes).is_none());
@@ -135,14 +135,14 @@ proptest! {
 
     #[test]
     fn damaged_hash_costs_no_more_than_its_bytes(
-        model in model(0.1), damage in vec((0_usize..60, any::<u8>()), 1..5), name in name(), held in option::of(held(0.1)),
+        model in model(0.1), damage in vec((0_usize..60, any::<u8>()), 1..5), name in name(), entry in option::of(entry(0.1)),
     ) {
         let (mut bytes, now) = (encode(&model, None), WallTime::from_millis(3));
         for (at, byte) in damage {
             let at = at % bytes.len();
             bytes[at] = byte;
         }
-        let (fields, edit) = (Fields::of(&bytes), edit(&name, held.as_ref()));
+        let (fields, edit) = (Fields::of(&bytes), edit(&name, entry.as_ref()));
         prop_assert!(fields.live(now).map(|it| it.name.len() + it.value.len()).sum::<usize>() <= bytes.len());
         let _ = (fields.get(&name, now), fields.next_expiry(now), fields.record_expiry(None));
         let mut after = Vec::new();

@@ -121,7 +121,7 @@ fn fuzz_datagrams_are_trusted_and_taken_once() {
 
 #[test]
 fn fuzz_reasons_and_certificates_reject_arbitrary_bytes() {
-    let valid = Refusal::of_distrust(trust::TrustError::NotListed, identity(2).public());
+    let valid = Refusal::from_trust_error(trust::TrustError::NotListed, identity(2).public());
     fuzz::run!(2_000, 200, |source| {
         let mut bytes = valid.encode().unwrap_or_default();
         source.damage(&mut bytes);

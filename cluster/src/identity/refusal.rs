@@ -189,8 +189,8 @@ impl Refusal {
         })
     }
 
-    pub(super) const fn of_distrust(distrust: TrustError, key: PublicKey) -> Self {
-        match distrust {
+    pub(super) const fn from_trust_error(trust_error: TrustError, key: PublicKey) -> Self {
+        match trust_error {
             TrustError::NotListed => Self::Untrusted(key),
             TrustError::NoCertificate => Self::NoCertificate(key),
             TrustError::BadCertificate => Self::BadCertificate(key),

@@ -68,15 +68,15 @@ impl Security {
         matches!(self, Self::Sign(_))
     }
 
-    /// Returns true if a cluster key that was trusted `before` is no longer trusted. Peers
+    /// Returns true if a cluster key that was trusted `previous` is no longer trusted. Peers
     /// certified by that key must then authenticate again.
     #[must_use]
-    pub fn has_dropped_key_from(&self, before: &Self) -> bool {
-        match (before, self) {
+    pub fn has_dropped_key_from(&self, previous: &Self) -> bool {
+        match (previous, self) {
             (
-                Self::Sign(Trust::ClusterKeys { keys: before, .. }),
+                Self::Sign(Trust::ClusterKeys { keys: previous, .. }),
                 Self::Sign(Trust::ClusterKeys { keys, .. }),
-            ) => before.iter().any(|key| !keys.contains(key)),
+            ) => previous.iter().any(|key| !keys.contains(key)),
             _ => false,
         }
     }
@@ -112,8 +112,8 @@ impl Trust {
             Self::Keys(_) => Err(TrustError::NotListed),
             Self::ClusterKeys { keys, .. } => {
                 let certificate = certificate.ok_or(TrustError::NoCertificate)?;
-                let is_good = keys.iter().any(|it| certificate.certifies(*it, key, cluster));
-                if is_good { Ok(()) } else { Err(TrustError::BadCertificate) }
+                let is_certified = keys.iter().any(|it| certificate.certifies(*it, key, cluster));
+                if is_certified { Ok(()) } else { Err(TrustError::BadCertificate) }
             }
         }
     }

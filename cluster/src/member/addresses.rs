@@ -42,21 +42,22 @@ impl AddressBook {
     /// detector's address takes precedence.
     fn install(
         &mut self,
-        before: &Topology,
+        previous: &Topology,
         committed: &Topology,
         is_live: impl Fn(MemberId) -> bool,
     ) {
-        let place = |it: &topology::Member| (it.address, it.clients.clone());
-        let is_as_before = |id| before.member(id).map(place) == committed.member(id).map(place);
-        let is_lost = |id| committed.member(id).is_some_and(|it| is_nowhere(it.address));
-        self.clients.retain(|id, _| is_as_before(*id));
-        self.processes.retain(|id, _| is_live(*id) || is_as_before(*id) || is_lost(*id));
+        let addresses_of = |it: &topology::Member| (it.address, it.clients.clone());
+        let is_unchanged =
+            |id| previous.member(id).map(addresses_of) == committed.member(id).map(addresses_of);
+        let has_no_address = |id| committed.member(id).is_some_and(|it| is_nowhere(it.address));
+        self.clients.retain(|id, _| is_unchanged(*id));
+        self.processes.retain(|id, _| is_live(*id) || is_unchanged(*id) || has_no_address(*id));
     }
 
     /// Returns the topology with the members' current addresses, as far as this node knows them.
     fn apply(&self, committed: &Topology, own: &topology::Member) -> Topology {
-        let mut present = committed.clone();
-        for member in &mut present.members {
+        let mut current = committed.clone();
+        for member in &mut current.members {
             if let Some((_, address)) = self.processes.get(&member.id()) {
                 member.address = *address;
             }
@@ -71,7 +72,7 @@ impl AddressBook {
                 member.clients.clone_from(clients);
             }
         }
-        present
+        current
     }
 }
 
@@ -79,14 +80,15 @@ impl Member {
     /// Records the failure detector's view of another node. Returns true if the node's address is
     /// new or has changed.
     pub(super) fn record_node(&mut self, node: &swim::Member) -> bool {
-        let before = self.addresses.processes.insert(node.id, (node.run, node.address));
-        let present = self.state.as_ref().and_then(|state| state.topology.member(node.id));
-        let before = present.map(|it| it.address).or_else(|| before.map(|(_, address)| address));
-        before != Some(node.address)
+        let previous = self.addresses.processes.insert(node.id, (node.run, node.address));
+        let current = self.state.as_ref().and_then(|state| state.topology.member(node.id));
+        let previous =
+            current.map(|it| it.address).or_else(|| previous.map(|(_, address)| address));
+        previous != Some(node.address)
     }
 
     /// Removes the address of a node unless it is a member.
-    pub(super) fn forget_address(&mut self, id: MemberId) {
+    pub(super) fn remove_address(&mut self, id: MemberId) {
         if self.committed.as_ref().is_none_or(|committed| committed.member(id).is_none()) {
             self.addresses.processes.remove(&id);
         }
@@ -107,18 +109,18 @@ impl Member {
 
     /// Installs a chosen topology and returns it with the current addresses applied.
     pub(super) fn place_members(&mut self, committed: Topology) -> Arc<Topology> {
-        if let Some(before) = &self.committed {
+        if let Some(previous) = &self.committed {
             let is_live = |id| self.swim.member(id).is_some_and(|it| it.state.is_live());
-            self.addresses.install(before, &committed, is_live);
+            self.addresses.install(previous, &committed, is_live);
         }
         self.committed = Some(Arc::new(committed));
-        self.present_topology().expect("the topology is set")
+        self.current_topology().expect("the topology is set")
     }
 
     /// Publishes the cluster state with the current addresses.
     pub(super) fn publish_addresses(&mut self, now: Now) {
         let placement = self.state.as_ref().map(|state| Arc::clone(&state.placement));
-        if let (Some(topology), Some(placement)) = (self.present_topology(), placement) {
+        if let (Some(topology), Some(placement)) = (self.current_topology(), placement) {
             self.publish_state(now, topology, placement);
         }
     }
@@ -132,8 +134,8 @@ impl Member {
     /// addresses, and the seeds.
     pub(super) fn others(&self) -> Vec<SocketAddr> {
         let own = self.consensus.own();
-        let present = self.state.as_ref().map(|state| &state.topology);
-        let members = present.into_iter().chain(&self.committed).flat_map(|it| &it.members);
+        let current = self.state.as_ref().map(|state| &state.topology);
+        let members = current.into_iter().chain(&self.committed).flat_map(|it| &it.members);
         let members = members.map(|member| member.address);
         let mut others: Vec<SocketAddr> = members.chain(own.seeds.iter().copied()).collect();
         others.sort_unstable();
@@ -144,22 +146,22 @@ impl Member {
 
     /// Returns the committed topology with current addresses, and reports the changed addresses to
     /// consensus.
-    fn present_topology(&mut self) -> Option<Arc<Topology>> {
+    fn current_topology(&mut self) -> Option<Arc<Topology>> {
         let others = self.addresses.processes.iter().map(|(id, (_, address))| (*id, *address));
         let Some(committed) = &self.committed else {
             // Any of these nodes may be able to provide the first topology.
             self.consensus.set_moved(others.collect());
             return None;
         };
-        let present = self.addresses.apply(committed, &self.consensus.own().member);
-        let pairs = committed.members.iter().zip(&present.members);
-        let moved = pairs.filter(|(committed, present)| committed.address != present.address);
-        let moved = moved.map(|(_, present)| (present.id(), present.address));
+        let current = self.addresses.apply(committed, &self.consensus.own().member);
+        let pairs = committed.members.iter().zip(&current.members);
+        let moved = pairs.filter(|(committed, current)| committed.address != current.address);
+        let moved = moved.map(|(_, current)| (current.id(), current.address));
         // A joining node votes on its own admission and may change its address meanwhile.
-        let newcomers = others.filter(|(id, _)| committed.member(*id).is_none());
-        let moved = moved.chain(newcomers).collect();
+        let joining = others.filter(|(id, _)| committed.member(*id).is_none());
+        let moved = moved.chain(joining).collect();
         let topology =
-            if present == **committed { Arc::clone(committed) } else { Arc::new(present) };
+            if current == **committed { Arc::clone(committed) } else { Arc::new(current) };
         self.consensus.set_moved(moved);
         Some(topology)
     }

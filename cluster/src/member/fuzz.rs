@@ -6,8 +6,8 @@ use crate::fuzz::{self, Source};
 use crate::swim::fuzz::{address, machine, packet_of};
 use crate::time::WallTime;
 use crate::topology::consensus::fuzz::{
-    Known, address as member_address, answer_on_the_wire, change, own as topology_own,
-    request_on_the_wire,
+    Observed, address as member_address, change, own as topology_own, request_on_the_wire,
+    response_on_the_wire,
 };
 
 /// Generates a sender that is authenticated as the identity in its message, as another one, or not
@@ -18,12 +18,12 @@ fn sender(source: &mut Source<'_>) -> Sender {
 
 struct Rig {
     member: Member,
-    known: Known,
+    known: Observed,
     now: Now,
     open: BTreeSet<ReplyTo>,
     surveys: Vec<ReplyTo>,
-    via_count: u64,
-    is_keeping: bool,
+    request_count: u64,
+    is_persisting: bool,
 }
 
 impl Rig {
@@ -34,15 +34,16 @@ impl Rig {
         let consensus = Consensus::new(own, None, 7, 1, now.at).unwrap();
         let config = Config { evict_after: source.flag().then_some(Duration::from_secs(1)) };
         let member = Member::new(now, machine(number), consensus, config);
-        let (known, open, surveys) = (Known::default(), BTreeSet::new(), Vec::new());
-        let mut rig = Self { member, known, now, open, surveys, via_count: 0, is_keeping: false };
+        let (known, open, surveys) = (Observed::default(), BTreeSet::new(), Vec::new());
+        let mut rig =
+            Self { member, known, now, open, surveys, request_count: 0, is_persisting: false };
         rig.drain();
         rig
     }
 
     fn step(&mut self, source: &mut Source<'_>) {
-        if self.is_keeping && !source.is_rare(4) {
-            self.is_keeping = false;
+        if self.is_persisting && !source.is_rare(4) {
+            self.is_persisting = false;
             self.member.handle(self.now, Input::Persisted);
             self.drain();
         }
@@ -63,12 +64,12 @@ impl Rig {
             5 => Input::Exchange { sender: Sender::Unproven, bytes: &bytes },
             6 | 7 => {
                 let Some(request) = request_on_the_wire(source, &self.known) else { return };
-                self.via_count += 1;
-                self.open.insert(ReplyTo(self.via_count));
-                Input::Request(ReplyTo(self.via_count), sender(source), request)
+                self.request_count += 1;
+                self.open.insert(ReplyTo(self.request_count));
+                Input::Request(ReplyTo(self.request_count), sender(source), request)
             }
             8 | 9 => {
-                let Some(answer) = answer_on_the_wire(source, &self.known) else { return };
+                let Some(answer) = response_on_the_wire(source, &self.known) else { return };
                 Input::Response(member_address(source), sender(source), answer)
             }
             10 => {
@@ -91,15 +92,15 @@ impl Rig {
             count += 1;
             assert!(count <= 2_000, "one event leads to so much");
             match output {
-                MemberOutput::PeerRequest(_, request) => self.known.note(&request),
+                MemberOutput::PeerRequest(_, request) => self.known.record_request(&request),
                 MemberOutput::Response(reply_to, _) => {
                     assert!(self.open.remove(&reply_to), "it is answered once");
                 }
                 MemberOutput::Survey(reply_to) => self.surveys.push(reply_to),
-                MemberOutput::Installed(topology) => self.known.note_topology(&topology),
+                MemberOutput::Installed(topology) => self.known.record_topology(&topology),
                 MemberOutput::Persist(_) => {
-                    assert!(!self.is_keeping, "one thing is kept at a time");
-                    self.is_keeping = true;
+                    assert!(!self.is_persisting, "one thing is kept at a time");
+                    self.is_persisting = true;
                 }
                 _ => {}
             }

@@ -64,7 +64,7 @@ pub struct Config {
 }
 
 /// The reply address for this node's requests to itself.
-const VIA_OWN: ReplyTo = ReplyTo(0);
+const LOOPBACK: ReplyTo = ReplyTo(0);
 
 /// An input event for the state machine.
 #[derive(Debug)]
@@ -199,7 +199,7 @@ pub struct Member {
     new_epoch: Option<u64>,
     new_members: Option<Vec<SocketAddr>>,
     /// This node's requests to itself.
-    to_own: VecDeque<Request>,
+    loopback: VecDeque<Request>,
     /// Dead members that [`Swim`] has forgotten. Unlike members not heard from yet, they are not
     /// presumed alive.
     gone: BTreeSet<MemberId>,
@@ -209,13 +209,13 @@ pub struct Member {
     /// Time at which the next member that was never heard from stops being presumed alive.
     presumed_alive_until: Option<Instant>,
     /// Time of the next check for members to evict.
-    check_at: Option<Instant>,
+    evict_at: Option<Instant>,
     /// The last reported reason why this node is not admitted.
     reported_refusal: Option<Refusal>,
     /// The next timeout of [`Swim`], cached because it is expensive to compute.
     swim_due: Option<Instant>,
     /// Cores that have caught up.
-    whole: BTreeSet<usize>,
+    caught_up: BTreeSet<usize>,
     /// Reports of the cores that have completed their comparisons in the current garbage collection
     /// round.
     settled: BTreeMap<usize, Settled>,
@@ -252,20 +252,20 @@ impl Member {
             state: None,
             published: None,
             new_epoch: None,
-            to_own: VecDeque::new(),
+            loopback: VecDeque::new(),
             gone: BTreeSet::new(),
             config,
             silent: BTreeMap::new(),
             presumed_alive_until: None,
-            check_at: config.evict_after.map(|_| now.at + EVICTION_CHECK_INTERVAL),
+            evict_at: config.evict_after.map(|_| now.at + EVICTION_CHECK_INTERVAL),
             reported_refusal: None,
-            whole: BTreeSet::new(),
+            caught_up: BTreeSet::new(),
             settled: BTreeMap::new(),
             outputs: VecDeque::new(),
             held: None,
         };
         machine.drain(now);
-        machine.hold();
+        machine.defer_outputs();
         machine.assert_invariants();
         machine
     }
@@ -295,9 +295,9 @@ impl Member {
             Input::Request(reply_to, sender, request) => {
                 self.on_request(now, reply_to, sender, request)
             }
-            Input::Response(from, sender, answer) => {
-                if answer.may_come_from(sender) {
-                    self.send_to_consensus(now, consensus::Input::Response(from, answer));
+            Input::Response(from, sender, reply) => {
+                if reply.may_come_from(sender) {
+                    self.send_to_consensus(now, consensus::Input::Response(from, reply));
                 }
             }
             Input::Heard(from, epoch) => {
@@ -313,7 +313,7 @@ impl Member {
                 self.send_to_consensus(now, consensus::Input::ChangeRequestWithLoss(tag, change));
             }
             Input::DataLossSuspected(store) => {
-                self.whole.clear();
+                self.caught_up.clear();
                 self.consensus.on_data_loss_suspected(now.at, store);
             }
             Input::CaughtUp { core, core_count } => self.on_caught_up(now, core, core_count),
@@ -323,12 +323,12 @@ impl Member {
             }
         }
         self.drain(now);
-        self.hold();
+        self.defer_outputs();
         self.assert_invariants();
     }
 
     /// Holds the outputs that depend on a pending disk write.
-    fn hold(&mut self) {
+    fn defer_outputs(&mut self) {
         for output in std::mem::take(&mut self.outputs) {
             match &mut self.held {
                 Some(held) if output.depends_on_disk() => held.push_back(output),
@@ -344,13 +344,14 @@ impl Member {
     /// Releases the held outputs up to the next write. Of several queued writes, only the last is
     /// performed, because it supersedes the others.
     fn on_persisted(&mut self) {
-        let is_keep = |output: &MemberOutput| matches!(output, MemberOutput::Persist(_));
+        let is_persist = |output: &MemberOutput| matches!(output, MemberOutput::Persist(_));
         let mut held = self.held.take().expect("outputs are held during a write");
-        if let Some(first) = held.iter().position(is_keep) {
-            let last = held.iter().rposition(is_keep).expect("a write is among the held outputs");
+        if let Some(first) = held.iter().position(is_persist) {
+            let last =
+                held.iter().rposition(is_persist).expect("a write is among the held outputs");
             let last = held.remove(last).expect("a write is among the held outputs");
             let mut waiting = held.split_off(first);
-            waiting.retain(|output| !is_keep(output));
+            waiting.retain(|output| !is_persist(output));
             held.push_back(last);
             held.append(&mut waiting);
         }
@@ -365,16 +366,16 @@ impl Member {
     /// Proposes to evict a member that has been unreachable for too long. Only the first live voter
     /// does this.
     fn evict_unreachable(&mut self, now: Now) {
-        self.check_at = self.config.evict_after.map(|_| now.at + EVICTION_CHECK_INTERVAL);
+        self.evict_at = self.config.evict_after.map(|_| now.at + EVICTION_CHECK_INTERVAL);
         let Some((after, state)) = self.config.evict_after.zip(self.state.as_ref()) else { return };
         let topology = &state.topology;
         let first = topology.voters().find(|node| state.alive.contains(node));
         if first.is_none() || first != state.own || !topology.leaving.is_empty() {
             return;
         }
-        let is_late =
+        let is_overdue =
             |(_, since): &(&MemberId, &Instant)| now.at.saturating_since(**since) >= after;
-        let longest = self.silent.iter().filter(is_late).min_by_key(|(_, since)| **since);
+        let longest = self.silent.iter().filter(is_overdue).min_by_key(|(_, since)| **since);
         let change = longest.map(|(id, _)| Change::Evict(id.0));
         let is_possible = |change: &Change| {
             matches!(topology.after(change), Ok(Some(_))) && topology.lost_by(change) == 0
@@ -398,7 +399,7 @@ impl Member {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let consensus = self.consensus.poll_timeout();
-        [self.swim_due, consensus, self.check_at, self.presumed_alive_until]
+        [self.swim_due, consensus, self.evict_at, self.presumed_alive_until]
             .into_iter()
             .flatten()
             .min()
@@ -444,19 +445,19 @@ impl Member {
 
     fn on_caught_up(&mut self, now: Now, core: usize, core_count: usize) {
         assert!(core < core_count);
-        self.whole.insert(core);
-        if self.whole.len() == core_count {
+        self.caught_up.insert(core);
+        if self.caught_up.len() == core_count {
             self.send_to_consensus(now, consensus::Input::CaughtUp);
         }
     }
 
     fn on_settled(&mut self, now: Now, core: usize, core_count: usize, settled: Settled) {
         assert!(core < core_count);
-        self.settled.retain(|_, known| known.round == settled.round);
+        self.settled.retain(|_, report| report.round == settled.round);
         self.settled.insert(core, settled);
         if self.settled.len() == core_count {
             let is_alone = self.state.as_ref().is_some_and(|it| it.topology.members.len() == 1);
-            let floor = Settled::of_all(self.settled.values().copied(), is_alone);
+            let floor = Settled::combined_floor(self.settled.values().copied(), is_alone);
             self.send_to_consensus(now, consensus::Input::Settled(settled.round, floor));
         } else if self.state.as_ref().is_some_and(|state| !state.is_collecting) {
             self.republish_state(now);
@@ -474,7 +475,7 @@ impl Member {
         if self.presumed_alive_until.is_some_and(|at| at <= now.at) {
             self.republish_state(now);
         }
-        if self.check_at.is_some_and(|at| at <= now.at) {
+        if self.evict_at.is_some_and(|at| at <= now.at) {
             self.evict_unreachable(now);
         }
     }
@@ -530,7 +531,7 @@ impl Member {
                 }
                 SwimOutput::Forgotten(member) => {
                     has_changed = true;
-                    self.forget_address(member);
+                    self.remove_address(member);
                     self.gone.insert(member);
                     MemberOutput::Forgotten(member)
                 }
@@ -554,8 +555,8 @@ impl Member {
             while let Some(output) = self.consensus.poll_output() {
                 self.on_consensus_output(now, output);
             }
-            let Some(request) = self.to_own.pop_front() else { return };
-            self.send_to_consensus(now, consensus::Input::Request(VIA_OWN, request));
+            let Some(request) = self.loopback.pop_front() else { return };
+            self.send_to_consensus(now, consensus::Input::Request(LOOPBACK, request));
         }
     }
 
@@ -565,16 +566,15 @@ impl Member {
             ConsensusOutput::PeerRequest(to, request)
                 if to == self.consensus.own().member.address =>
             {
-                return self.to_own.push_back(request);
+                return self.loopback.push_back(request);
             }
             ConsensusOutput::PeerRequest(to, _) if is_nowhere(to) => return,
             ConsensusOutput::PeerRequest(to, request) => MemberOutput::PeerRequest(to, request),
-            ConsensusOutput::Response(VIA_OWN, answer) => {
-                let answer =
-                    consensus::Input::Response(self.consensus.own().member.address, answer);
-                return self.send_to_consensus(now, answer);
+            ConsensusOutput::Response(LOOPBACK, reply) => {
+                let reply = consensus::Input::Response(self.consensus.own().member.address, reply);
+                return self.send_to_consensus(now, reply);
             }
-            ConsensusOutput::Response(reply_to, answer) => MemberOutput::Response(reply_to, answer),
+            ConsensusOutput::Response(reply_to, reply) => MemberOutput::Response(reply_to, reply),
             ConsensusOutput::Survey(reply_to) => {
                 self.republish_state(now);
                 MemberOutput::Survey(reply_to)
@@ -627,7 +627,7 @@ impl Member {
 
     fn publish_state(&mut self, now: Now, topology: Arc<Topology>, placement: Arc<Placement>) {
         let is_known_alive = |id| self.swim.member(id).map(|it| it.state.is_live());
-        let is_given_up = |id| {
+        let is_abandoned = |id| {
             let node = topology.member(id).map(|member| member.node);
             self.gone.contains(&id) || node.is_some_and(|node| topology.gone.contains(&node))
         };
@@ -636,10 +636,10 @@ impl Member {
         let until =
             unheard.filter_map(|id| self.silent.get(&id)).map(|since| *since + PRESUMED_ALIVE_TIME);
         let presumed_alive_until = until.filter(|until| *until > now.at).min();
-        let may_answer =
+        let is_presumed =
             |id| self.silent.get(&id).is_none_or(|since| *since + PRESUMED_ALIVE_TIME > now.at);
         let is_alive =
-            |id| is_known_alive(id).unwrap_or_else(|| !is_given_up(id) && may_answer(id));
+            |id| is_known_alive(id).unwrap_or_else(|| !is_abandoned(id) && is_presumed(id));
         let is_suspected =
             |id| self.swim.member(id).is_some_and(|it| it.state == swim::State::Suspect);
         let has_left = |id| self.swim.member(id).is_some_and(|it| it.state == swim::State::Left);
@@ -681,14 +681,14 @@ impl Member {
     }
 
     fn assert_invariants(&self) {
-        assert!(self.to_own.is_empty() && self.new_epoch.is_none() && self.new_members.is_none());
+        assert!(self.loopback.is_empty() && self.new_epoch.is_none() && self.new_members.is_none());
         let installed = self.consensus.current().map(|it| it.epoch);
         let published = self.state.as_ref().map(|it| it.topology.epoch);
         assert_eq!(installed, published, "the cores have the installed topology");
         let replica_state =
             self.state.as_ref().map(|it| (it.replica_state, self.replica_state(&it.topology)));
         assert!(
-            replica_state.is_none_or(|(published, is)| published == is),
+            replica_state.is_none_or(|(published, actual)| published == actual),
             "the cores have the node's replica state"
         );
     }

@@ -1,6 +1,6 @@
 //! Filters other nodes' topology requests before they reach the consensus state machine.
 
-use super::{HELD_COUNT_MAX, Member, MemberOutput, VIA_OWN};
+use super::{HELD_COUNT_MAX, LOOPBACK, Member, MemberOutput};
 use crate::identity::Sender;
 use crate::model::MemberId;
 use crate::swim;
@@ -16,12 +16,12 @@ impl Member {
         sender: Sender,
         request: Request,
     ) {
-        assert_ne!(reply_to, VIA_OWN, "local requests bypass the driver");
+        assert_ne!(reply_to, LOOPBACK, "local requests bypass the driver");
         assert_ne!(reply_to, ReplyTo::OWN_SURVEY, "the survey is for another node");
-        let is_disk_still = self.held.as_ref().is_some_and(|held| held.len() >= HELD_COUNT_MAX);
+        let is_disk_stalled = self.held.as_ref().is_some_and(|held| held.len() >= HELD_COUNT_MAX);
         let refusal = if !request.may_come_from(sender) {
             Response::Rejected(Refusal::Invalid)
-        } else if is_disk_still || self.would_evict_live_member(&request) {
+        } else if is_disk_stalled || self.would_evict_live_member(&request) {
             // The requester will retry.
             Response::Pending
         } else if self.would_replace_live_member(&request) {
@@ -38,13 +38,13 @@ impl Member {
     /// Returns true if a joining node wants to replace a member that is alive.
     fn would_replace_live_member(&self, request: &Request) -> bool {
         let Request::Join { member, replaces, .. } = request else { return false };
-        let present = self.state.as_ref().map(|state| &state.topology);
-        let Some(current) = present.filter(|_| !replaces.is_empty()) else { return false };
+        let installed = self.state.as_ref().map(|state| &state.topology);
+        let Some(current) = installed.filter(|_| !replaces.is_empty()) else { return false };
         let is_known = current.member(member.id()).is_some();
         let old =
             current.find_member(replaces).filter(|old| !is_known && old.address != member.address);
-        let seen = old.and_then(|old| self.swim.member(old.id()));
-        seen.is_some_and(|it| it.state == swim::State::Alive)
+        let swim_member = old.and_then(|old| self.swim.member(old.id()));
+        swim_member.is_some_and(|it| it.state == swim::State::Alive)
     }
 
     /// Returns true if the request would evict a member that this node can reach.

@@ -32,17 +32,17 @@ enum Packet {
 
 struct Node {
     member: Member,
-    kept: Option<Vec<u8>>,
+    persisted: Option<Vec<u8>>,
     /// The reported replica states, with `None` for each survey.
     observed: Vec<Option<ReplicaState>>,
-    vias: BTreeMap<ReplyTo, SocketAddr>,
+    requesters: BTreeMap<ReplyTo, SocketAddr>,
 }
 
 #[derive(Default)]
 struct Net {
     nodes: BTreeMap<SocketAddr, Node>,
     packets: VecDeque<(SocketAddr, SocketAddr, Packet)>,
-    via_count: u64,
+    request_count: u64,
     now: Duration,
     /// While true, disk writes do not complete.
     is_disk_slow: bool,
@@ -55,14 +55,14 @@ impl Net {
     }
 
     /// Starts a node. The first one bootstraps the cluster.
-    fn start(&mut self, number: u16, store: u64, kept: Option<Vec<u8>>) {
-        self.start_as(u64::from(number) + 1_000, number, store, kept);
+    fn start(&mut self, number: u16, store: u64, persisted: Option<Vec<u8>>) {
+        self.start_as(u64::from(number) + 1_000, number, store, persisted);
     }
 
     /// Starts a node with the key derived from the number `key`.
-    fn start_as(&mut self, key: u64, number: u16, store: u64, kept: Option<Vec<u8>>) {
+    fn start_as(&mut self, key: u64, number: u16, store: u64, persisted: Option<Vec<u8>>) {
         let seeds = if number == 1 { Vec::new() } else { vec![address(1)] };
-        self.start_at(address(number), key, number, store, kept, seeds);
+        self.start_at(address(number), key, number, store, persisted, seeds);
     }
 
     /// Starts a node at an address.
@@ -72,7 +72,7 @@ impl Net {
         key: u64,
         number: u16,
         store: u64,
-        kept: Option<Vec<u8>>,
+        persisted: Option<Vec<u8>>,
         seeds: Vec<SocketAddr>,
     ) {
         let key = key_of(key);
@@ -96,22 +96,23 @@ impl Net {
             token_secret: [7; 16],
             drift_max: Duration::from_millis(500),
         };
-        let consensus = Consensus::new(own, kept.as_deref(), id.0, u64::from(number), at).unwrap();
+        let consensus =
+            Consensus::new(own, persisted.as_deref(), id.0, u64::from(number), at).unwrap();
         let config = Config { evict_after: self.evict_after };
         let member = Member::new(self.now(), swim, consensus, config);
-        let node = Node { member, kept, observed: Vec::new(), vias: BTreeMap::new() };
+        let node = Node { member, persisted, observed: Vec::new(), requesters: BTreeMap::new() };
         self.nodes.insert(address, node);
         self.drain(address);
     }
 
     /// Kills all nodes and restarts each at the corresponding address.
     fn restart_at(&mut self, addresses: &[SocketAddr]) {
-        let kept = |number| self.nodes.remove(&address(number)).unwrap().kept;
-        let kept: Vec<_> = (1..).take(addresses.len()).map(kept).collect();
+        let persisted = |number| self.nodes.remove(&address(number)).unwrap().persisted;
+        let persisted: Vec<_> = (1..).take(addresses.len()).map(persisted).collect();
         self.packets.clear();
-        for ((number, kept), at) in (1..).zip(kept).zip(addresses) {
+        for ((number, persisted), at) in (1..).zip(persisted).zip(addresses) {
             let key = u64::from(number) + 1_000;
-            self.start_at(*at, key, number, 1, kept, addresses.to_vec());
+            self.start_at(*at, key, number, 1, persisted, addresses.to_vec());
         }
     }
 
@@ -128,19 +129,19 @@ impl Net {
     }
 
     fn drain(&mut self, at: SocketAddr) {
-        let (mut surveys, mut has_kept) = (Vec::new(), false);
+        let (mut surveys, mut has_persisted) = (Vec::new(), false);
         let node = self.nodes.get_mut(&at).unwrap();
         while let Some(output) = node.member.poll_output() {
             let (to, packet) = match output {
                 MemberOutput::Datagram { to, bytes } => (to, Packet::Datagram(bytes)),
                 MemberOutput::Exchange { to, bytes } => (to, Packet::Exchange(bytes)),
                 MemberOutput::PeerRequest(to, request) => (to, Packet::Request(request)),
-                MemberOutput::Response(reply_to, answer) => {
-                    (node.vias[&reply_to], Packet::Response(answer))
+                MemberOutput::Response(reply_to, reply) => {
+                    (node.requesters[&reply_to], Packet::Response(reply))
                 }
                 MemberOutput::Persist(bytes) => {
-                    node.kept = Some(bytes);
-                    has_kept = true;
+                    node.persisted = Some(bytes);
+                    has_persisted = true;
                     continue;
                 }
                 MemberOutput::State(state) => {
@@ -164,7 +165,7 @@ impl Net {
         for reply_to in surveys {
             self.handle(at, Input::Surveyed(reply_to, Survey { is_empty: true, latest: 0 }));
         }
-        if has_kept && !self.is_disk_slow {
+        if has_persisted && !self.is_disk_slow {
             self.handle(at, Input::Persisted);
         }
     }
@@ -190,13 +191,13 @@ impl Net {
                         let sender = self.sender(from);
                         self.handle(to, Input::Exchange { sender, bytes: &bytes });
                     }
-                    Packet::Response(answer) => {
-                        self.handle(to, Input::Response(from, self.sender(from), answer));
+                    Packet::Response(reply) => {
+                        self.handle(to, Input::Response(from, self.sender(from), reply));
                     }
                     Packet::Request(request) => {
-                        self.via_count += 1;
-                        let reply_to = ReplyTo(self.via_count);
-                        node.vias.insert(reply_to, from);
+                        self.request_count += 1;
+                        let reply_to = ReplyTo(self.request_count);
+                        node.requesters.insert(reply_to, from);
                         self.handle(to, Input::Request(reply_to, self.sender(from), request));
                     }
                 }
@@ -275,12 +276,12 @@ fn survey_freezes_writes_until_the_decision() {
 #[test]
 fn state_follows_members_leaving_and_returning() {
     let mut net = Net::three();
-    let kept = net.nodes.remove(&address(3)).unwrap().kept;
+    let persisted = net.nodes.remove(&address(3)).unwrap().persisted;
     net.run(Duration::from_secs(10));
     assert_eq!((net.state(1).alive.len(), net.state(2).alive.len()), (2, 2));
     assert_eq!(net.state(1).replica_state, ReplicaState::Serving);
     assert_eq!(net.state(1).suspected.len(), 0, "that is no suspicion any more");
-    net.start(3, 1, kept);
+    net.start(3, 1, persisted);
     assert_eq!(net.state(3).topology.members.len(), 3, "the stored topology applies immediately");
     net.run(Duration::from_secs(10));
     assert_eq!((net.state(1).alive.len(), net.state(3).alive.len()), (3, 3));
@@ -307,8 +308,8 @@ fn unreachable_member_is_suspected_before_dead() {
 #[test]
 fn lost_store_is_reported_until_readmission() {
     let mut net = Net::three();
-    let kept = net.nodes.remove(&address(3)).unwrap().kept;
-    net.start(3, 2, kept);
+    let persisted = net.nodes.remove(&address(3)).unwrap().persisted;
+    net.start(3, 2, persisted);
     assert_eq!(net.state(3).replica_state, ReplicaState::Empty);
     assert_eq!(net.nodes[&address(3)].observed, [Some(ReplicaState::Empty)]);
     net.run(Duration::from_secs(20));
@@ -336,10 +337,10 @@ fn outputs_are_polled_before_the_next_input() {
 #[test]
 fn members_without_seed_meet_by_stored_topology() {
     let mut net = Net::three();
-    let kept = [1, 2, 3].map(|number| net.nodes.remove(&address(number)).unwrap().kept);
+    let persisted = [1, 2, 3].map(|number| net.nodes.remove(&address(number)).unwrap().persisted);
     net.packets.clear();
-    net.start(2, 1, kept[1].clone());
-    net.start(3, 1, kept[2].clone());
+    net.start(2, 1, persisted[1].clone());
+    net.start(3, 1, persisted[2].clone());
     net.run(Duration::from_secs(20));
     for number in [2, 3] {
         let seen = net.nodes[&address(number)].member.swim().members();
@@ -352,13 +353,13 @@ fn members_without_seed_meet_by_stored_topology() {
 #[test]
 fn forgotten_member_is_not_reported_alive() {
     let mut net = Net::three();
-    let kept = net.nodes.remove(&address(3)).unwrap().kept;
+    let persisted = net.nodes.remove(&address(3)).unwrap().persisted;
     net.run(FORGET * 3);
     let is_remembered =
         net.nodes[&address(1)].member.swim().members().any(|it| it.address == address(3));
     assert!(!is_remembered, "the test is about one that is forgotten");
     assert_eq!((net.state(1).alive.len(), net.state(2).alive.len()), (2, 2));
-    net.start(3, 1, kept);
+    net.start(3, 1, persisted);
     net.run(Duration::from_secs(20));
     assert_eq!((net.state(1).alive.len(), net.state(3).alive.len()), (3, 3));
 }
@@ -426,7 +427,7 @@ fn busy_disk_gets_only_the_latest_state() {
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
     let done = |number| MemberOutput::Done(Tag(number), Ok(Epoch(number)));
     member.outputs.extend([keep(1), done(1), keep(2), done(2), keep(3), done(3)]);
-    member.hold();
+    member.defer_outputs();
     let mut seen = Vec::new();
     loop {
         let outputs: Vec<String> =
@@ -480,7 +481,7 @@ fn eviction_spares_members_that_most_voters_hear() {
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
     member.send_to_consensus(now, consensus::Input::Propose(Change::Evict(fourth)));
     member.drain(now);
-    member.hold();
+    member.defer_outputs();
     net.drain(address(1));
     net.run(Duration::from_secs(10));
     assert_eq!(net.state(2).topology.gone, base.gone);
@@ -490,11 +491,11 @@ fn eviction_spares_members_that_most_voters_hear() {
 #[test]
 fn unheard_member_soon_stops_counting_as_alive() {
     let mut net = Net::three();
-    let kept = [1, 2].map(|number| net.nodes.remove(&address(number)).unwrap().kept);
+    let persisted = [1, 2].map(|number| net.nodes.remove(&address(number)).unwrap().persisted);
     net.nodes.remove(&address(3));
     net.packets.clear();
-    net.start(1, 1, kept[0].clone());
-    net.start(2, 1, kept[1].clone());
+    net.start(1, 1, persisted[0].clone());
+    net.start(2, 1, persisted[1].clone());
     assert_eq!(net.state(1).alive.len(), 3, "it may answer at any moment");
     net.run(Duration::from_secs(5));
     assert_eq!((net.state(1).alive.len(), net.state(2).alive.len()), (2, 2));
@@ -545,12 +546,12 @@ fn impersonated_requests_are_refused() {
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
     for (reply_to, request) in (100..).map(ReplyTo).zip(requests) {
         member.handle(now, Input::Request(reply_to, liar, request));
-        let answer = member.poll_output();
+        let reply = member.poll_output();
         let is_refused = matches!(
-            answer,
+            reply,
             Some(MemberOutput::Response(to, Response::Rejected(Refusal::Invalid))) if to == reply_to
         );
-        assert!(is_refused, "{answer:?}");
+        assert!(is_refused, "{reply:?}");
         assert!(member.poll_output().is_none());
     }
     assert!(!Response::Accepted { voter: victim.id, ballot }.may_come_from(liar));
@@ -563,7 +564,7 @@ fn impersonated_requests_are_refused() {
 fn members_find_each_other_wherever_they_restart() {
     let numbers = |numbers: &[u16]| numbers.iter().copied().map(address).collect::<Vec<_>>();
     let sixth = |port: u16| SocketAddr::new(std::net::Ipv6Addr::LOCALHOST.into(), port);
-    for places in [
+    for addresses in [
         numbers(&[2, 3, 1]),
         numbers(&[2, 1, 3]),
         numbers(&[11, 12, 13]),
@@ -573,23 +574,24 @@ fn members_find_each_other_wherever_they_restart() {
         numbers(&[5, 4, 1, 3, 2]),
     ] {
         let mut net = Net::default();
-        let count = u16::try_from(places.len()).unwrap();
+        let count = u16::try_from(addresses.len()).unwrap();
         (1..=count).for_each(|number| net.start(number, 1, None));
         net.run(Duration::from_secs(10));
-        net.restart_at(&places);
+        net.restart_at(&addresses);
         net.run(Duration::from_secs(2));
-        for at in &places {
+        for at in &addresses {
             let state = net.nodes[at].member.state().unwrap();
-            let present: Vec<_> = state.topology.members.iter().map(|it| it.address).collect();
-            assert_eq!(present, places, "as {at} knows it");
-            assert_eq!(state.alive.len(), places.len());
+            let current_addresses: Vec<_> =
+                state.topology.members.iter().map(|it| it.address).collect();
+            assert_eq!(current_addresses, addresses, "as {at} knows it");
+            assert_eq!(state.alive.len(), addresses.len());
         }
         net.run(Duration::from_secs(8));
-        for at in &places {
+        for at in &addresses {
             let consensus = &net.nodes[at].member.consensus;
             let committed = &consensus.current().unwrap().members;
             let committed: Vec<_> = committed.iter().map(|it| it.address).collect();
-            assert_eq!(committed, places, "the topology follows");
+            assert_eq!(committed, addresses, "the topology follows");
             assert!(!consensus.must_join());
         }
     }
@@ -601,19 +603,23 @@ fn members_follow_each_other_without_a_majority() {
     let mut net = Net::default();
     (1..=5).for_each(|number| net.start(number, 1, None));
     net.run(Duration::from_secs(10));
-    let places = [14, 15].map(address);
-    let kept = [4, 5].map(|number| net.nodes[&address(number)].kept.clone());
+    let addresses = [14, 15].map(address);
+    let persisted = [4, 5].map(|number| net.nodes[&address(number)].persisted.clone());
     net.nodes.clear();
     net.packets.clear();
-    for ((number, kept), at) in (4..).zip(kept).zip(places) {
+    for ((number, persisted), at) in (4..).zip(persisted).zip(addresses) {
         let key = u64::from(number) + 1_000;
-        net.start_at(at, key, number, 1, kept, vec![places[0]]);
+        net.start_at(at, key, number, 1, persisted, vec![addresses[0]]);
     }
     net.run(Duration::from_secs(10));
-    for at in places {
+    for at in addresses {
         let state = net.nodes[&at].member.state().unwrap();
-        let present: Vec<_> = state.topology.members.iter().map(|it| it.address).collect();
-        assert_eq!(present, [address(1), address(2), address(3), places[0], places[1]]);
+        let current_addresses: Vec<_> =
+            state.topology.members.iter().map(|it| it.address).collect();
+        assert_eq!(
+            current_addresses,
+            [address(1), address(2), address(3), addresses[0], addresses[1]]
+        );
         let is_shown = |it: &topology::Member| it.clients == Some(it.address.into());
         assert!(state.topology.members.iter().all(is_shown), "client addresses are published");
         assert_eq!(state.alive.len(), 2);
@@ -624,8 +630,8 @@ fn members_follow_each_other_without_a_majority() {
 #[test]
 fn claimed_address_moves_no_member() {
     let mut net = Net::three();
-    let kept = net.nodes.remove(&address(3)).unwrap().kept;
-    net.start(3, 1, kept);
+    let persisted = net.nodes.remove(&address(3)).unwrap().persisted;
+    net.start(3, 1, persisted);
     let liar = net.nodes[&address(3)].member.consensus.own().member.id();
     let claim = swim::Member {
         id: liar,
@@ -639,8 +645,9 @@ fn claimed_address_moves_no_member() {
     assert!(member.record_node(&claim), "it is elsewhere");
     member.publish_addresses(now);
     net.drain(address(1));
-    let present: Vec<_> = net.state(1).topology.members.iter().map(|it| it.address).collect();
-    assert_eq!(present, [address(1), address(2), address(2)]);
+    let current_addresses: Vec<_> =
+        net.state(1).topology.members.iter().map(|it| it.address).collect();
+    assert_eq!(current_addresses, [address(1), address(2), address(2)]);
 }
 
 /// Two of five members find each other first. The others start later without knowing the current
@@ -652,12 +659,12 @@ fn minority_keeps_trying_its_seeds() {
     net.run(Duration::from_secs(10));
     let mut before = std::mem::take(&mut net.nodes);
     net.packets.clear();
-    let places = [11, 12, 13, 14, 15].map(address);
-    for (numbers, seeds) in [(1..=2, &places[..]), (3..=5, &places[2..])] {
+    let addresses = [11, 12, 13, 14, 15].map(address);
+    for (numbers, seeds) in [(1..=2, &addresses[..]), (3..=5, &addresses[2..])] {
         for number in numbers {
-            let kept = before.remove(&address(number)).unwrap().kept;
+            let persisted = before.remove(&address(number)).unwrap().persisted;
             let key = u64::from(number) + 1_000;
-            net.start_at(address(number + 10), key, number, 1, kept, seeds.to_vec());
+            net.start_at(address(number + 10), key, number, 1, persisted, seeds.to_vec());
         }
         net.run(Duration::from_secs(10));
     }
@@ -671,14 +678,14 @@ fn joining_node_follows_moved_first_node() {
     net.start(1, 1, None);
     net.run(Duration::from_secs(3));
     let epoch = Epoch(net.state(1).topology.epoch);
-    let kept = net.nodes.remove(&address(1)).unwrap().kept;
+    let persisted = net.nodes.remove(&address(1)).unwrap().persisted;
     net.start(2, 1, None);
     net.handle(address(2), Input::Heard(address(1), epoch));
     let now = net.now();
     let joiner = &mut net.nodes.get_mut(&address(2)).unwrap().member;
     // From here on, its failure detector reports no later epoch.
     joiner.send_to_swim(now, swim::Input::Topology { epoch: u64::MAX >> 1, member_count: 0 });
-    net.start_at(address(11), 1_001, 1, 1, kept, vec![address(2)]);
+    net.start_at(address(11), 1_001, 1, 1, persisted, vec![address(2)]);
     net.run(Duration::from_secs(10));
     assert_eq!(net.state(11).topology.members.len(), 2);
 }

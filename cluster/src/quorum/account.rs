@@ -34,8 +34,8 @@ impl Account {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        let left = self.account.get().checked_sub(self.bytes);
-        self.account.set(left.expect("the account covers its charges"));
+        let remaining = self.account.get().checked_sub(self.bytes);
+        self.account.set(remaining.expect("the account covers its charges"));
     }
 }
 

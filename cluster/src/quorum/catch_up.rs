@@ -15,7 +15,7 @@ use crate::time::Instant;
 /// Number of entries read from the sync log per batch.
 pub(super) const BATCH_COUNT: usize = 128;
 /// Delay before catch-up of a peer resumes after a failure.
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The position at which a slice of the sync log ended.
 #[derive(Clone, Copy, Debug)]
@@ -59,13 +59,13 @@ struct Batch {
 /// The catch-up state of all peers.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    catch_ups: BTreeMap<NodeId, PeerCatchUp>,
+    peers: BTreeMap<NodeId, PeerCatchUp>,
 }
 
 impl CatchUp {
     /// Records that a peer may have missed an entry.
     pub(super) fn missed(&mut self, peer: NodeId, sequence: u64) {
-        let progress = self.catch_ups.entry(peer).or_insert(PeerCatchUp {
+        let progress = self.peers.entry(peer).or_insert(PeerCatchUp {
             from: None,
             batch: None,
             resume_at: Instant::ZERO,
@@ -80,8 +80,8 @@ impl CatchUp {
     }
 
     /// Drops the state of nodes that are no longer members.
-    pub(super) fn keep(&mut self, is_member: impl Fn(NodeId) -> bool) {
-        self.catch_ups.retain(|peer, progress| progress.batch.is_some() || is_member(*peer));
+    pub(super) fn retain_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        self.peers.retain(|peer, progress| progress.batch.is_some() || is_member(*peer));
     }
 
     /// Returns the next peer that is due for catch-up, and the entry to start from.
@@ -90,7 +90,7 @@ impl CatchUp {
         now: Instant,
         is_reachable: impl Fn(NodeId) -> bool,
     ) -> Option<(NodeId, u64)> {
-        self.catch_ups.iter().find_map(|(peer, progress)| {
+        self.peers.iter().find_map(|(peer, progress)| {
             let from = progress.from?;
             let is_due =
                 progress.batch.is_none() && progress.resume_at <= now && is_reachable(*peer);
@@ -101,17 +101,18 @@ impl CatchUp {
     /// Returns the earliest time at which a peer's catch-up may resume. Catch-up backs off after a
     /// failure.
     pub(super) fn resume_at(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<Instant> {
-        let waiting = |progress: &&PeerCatchUp| progress.from.is_some() && progress.batch.is_none();
-        let catch_ups = self
-            .catch_ups
+        let is_waiting =
+            |progress: &&PeerCatchUp| progress.from.is_some() && progress.batch.is_none();
+        let peers = self
+            .peers
             .iter()
-            .filter(|(peer, progress)| waiting(progress) && is_reachable(**peer));
-        catch_ups.map(|(_, progress)| progress.resume_at).min()
+            .filter(|(peer, progress)| is_waiting(progress) && is_reachable(**peer));
+        peers.map(|(_, progress)| progress.resume_at).min()
     }
 
     /// Starts a batch from the sync log, of which `outstanding` entries were sent. The batch may
     /// not include entries missed since the read was requested.
-    pub(super) fn started(
+    pub(super) fn start_batch(
         &mut self,
         now: Instant,
         peer: NodeId,
@@ -119,13 +120,13 @@ impl CatchUp {
         outstanding: usize,
     ) {
         assert!(outstanding <= BATCH_COUNT);
-        let progress = self.catch_ups.get_mut(&peer).expect("the peer is catching up");
+        let progress = self.peers.get_mut(&peer).expect("the peer is catching up");
         assert!(
             progress.from.is_some_and(|from| from <= next),
             "a batch continues where the previous one ended"
         );
         progress.lost_count += lost_count;
-        let missed_since = progress.batch.take().and_then(|asked| asked.missed_since);
+        let missed_since = progress.batch.take().and_then(|previous| previous.missed_since);
         progress.batch =
             Some(Batch { next, outstanding, has_failed: false, is_last, missed_since });
         if outstanding == 0 {
@@ -134,9 +135,8 @@ impl CatchUp {
     }
 
     /// Records whether the peer confirmed one entry of its batch.
-    pub(super) fn on_answer(&mut self, now: Instant, peer: NodeId, is_confirmed: bool) {
-        let Some(batch) =
-            self.catch_ups.get_mut(&peer).and_then(|progress| progress.batch.as_mut())
+    pub(super) fn on_reply(&mut self, now: Instant, peer: NodeId, is_confirmed: bool) {
+        let Some(batch) = self.peers.get_mut(&peer).and_then(|progress| progress.batch.as_mut())
         else {
             return;
         };
@@ -149,11 +149,11 @@ impl CatchUp {
     }
 
     fn finish(&mut self, now: Instant, peer: NodeId) {
-        let progress = self.catch_ups.get_mut(&peer).expect("the peer is catching up");
+        let progress = self.peers.get_mut(&peer).expect("the peer is catching up");
         let batch = progress.batch.take().expect("the peer has a batch");
         assert_eq!(batch.outstanding, 0, "every entry of the batch has a result");
         if batch.has_failed {
-            progress.resume_at = now + PAUSE;
+            progress.resume_at = now + RETRY_DELAY;
         } else {
             progress.from = (!batch.is_last).then_some(batch.next);
         }
@@ -163,7 +163,7 @@ impl CatchUp {
 
     /// Returns the missed writes of each lagging peer.
     pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, Missed)> {
-        self.catch_ups.iter().filter_map(|(peer, progress)| {
+        self.peers.iter().filter_map(|(peer, progress)| {
             let from = progress.from?;
             Some((*peer, Missed { from, lost_count: progress.lost_count }))
         })
@@ -171,7 +171,7 @@ impl CatchUp {
 
     /// Returns the number of entries that were overwritten before every peer had received them.
     pub(super) fn lost_count(&self) -> u64 {
-        self.catch_ups.values().map(|progress| progress.lost_count).sum()
+        self.peers.values().map(|progress| progress.lost_count).sum()
     }
 }
 
@@ -187,11 +187,11 @@ mod tests {
         catch_up.missed(PEER, 5);
         assert_eq!(catch_up.due(now, |_| true), Some((PEER, 5)));
         // First the read is requested from the driver, then the driver returns the rest of the log.
-        catch_up.started(now, PEER, SliceEnd { next: 5, lost_count: 0, is_last: false }, 1);
+        catch_up.start_batch(now, PEER, SliceEnd { next: 5, lost_count: 0, is_last: false }, 1);
         catch_up.missed(PEER, 9);
-        catch_up.started(now, PEER, SliceEnd { next: 8, lost_count: 0, is_last: true }, 3);
+        catch_up.start_batch(now, PEER, SliceEnd { next: 8, lost_count: 0, is_last: true }, 3);
         for _ in 0..3 {
-            catch_up.on_answer(now, PEER, true);
+            catch_up.on_reply(now, PEER, true);
         }
         assert_eq!(catch_up.due(now, |_| true), Some((PEER, 9)));
         assert_eq!(catch_up.lags().next(), Some((PEER, Missed { from: 9, lost_count: 0 })));
@@ -207,13 +207,18 @@ mod tests {
     /// Reads a batch for the peer, up to entry 8, and sends `sent` entries of it.
     fn send(catch_up: &mut CatchUp, is_last: bool, sent: usize) {
         let (_, from) = catch_up.due(Instant::ZERO, |_| true).expect("it has missed something");
-        catch_up.started(
+        catch_up.start_batch(
             Instant::ZERO,
             PEER,
             SliceEnd { next: from, lost_count: 0, is_last: false },
             1,
         );
-        catch_up.started(Instant::ZERO, PEER, SliceEnd { next: 8, lost_count: 0, is_last }, sent);
+        catch_up.start_batch(
+            Instant::ZERO,
+            PEER,
+            SliceEnd { next: 8, lost_count: 0, is_last },
+            sent,
+        );
     }
 
     #[test]
@@ -229,7 +234,7 @@ mod tests {
         for sequence in [14, 12, 13] {
             catch_up.missed(PEER, sequence);
         }
-        catch_up.on_answer(Instant::ZERO, PEER, true);
+        catch_up.on_reply(Instant::ZERO, PEER, true);
         assert_eq!(missed_from(&catch_up, PEER), Some(12));
     }
 
@@ -238,17 +243,17 @@ mod tests {
         let mut catch_up = CatchUp::default();
         catch_up.missed(PEER, 5);
         send(&mut catch_up, false, 2);
-        catch_up.on_answer(Instant::ZERO, PEER, true);
+        catch_up.on_reply(Instant::ZERO, PEER, true);
         assert_eq!(missed_from(&catch_up, PEER), Some(5), "the other may be lost");
-        catch_up.on_answer(Instant::ZERO, PEER, true);
+        catch_up.on_reply(Instant::ZERO, PEER, true);
         assert_eq!(missed_from(&catch_up, PEER), Some(8), "what comes after the batch");
         // No entry of the next batch is for this peer.
         send(&mut catch_up, true, 0);
         assert_eq!(missed_from(&catch_up, PEER), None);
         assert_eq!(catch_up.due(Instant::ZERO, |_| true), None);
         assert_eq!(catch_up.resume_at(|_| true), None);
-        catch_up.on_answer(Instant::ZERO, PEER, true);
-        catch_up.on_answer(Instant::ZERO, OTHER, true);
+        catch_up.on_reply(Instant::ZERO, PEER, true);
+        catch_up.on_reply(Instant::ZERO, OTHER, true);
         assert_eq!(catch_up.lags().count(), 0, "what answers nothing changes nothing");
     }
 
@@ -260,10 +265,10 @@ mod tests {
             catch_up.missed(PEER, 5);
             send(&mut catch_up, true, 2);
             for is_confirmed in confirmed {
-                catch_up.on_answer(Instant::ZERO, PEER, is_confirmed);
+                catch_up.on_reply(Instant::ZERO, PEER, is_confirmed);
             }
             assert_eq!(missed_from(&catch_up, PEER), Some(5));
-            let resume_at = Instant::ZERO + PAUSE;
+            let resume_at = Instant::ZERO + RETRY_DELAY;
             assert_eq!(catch_up.resume_at(|_| true), Some(resume_at));
             assert_eq!(catch_up.due(Instant::ZERO, |_| true), None);
             assert_eq!(catch_up.due(resume_at, |_| true), Some((PEER, 5)));
@@ -291,7 +296,7 @@ mod tests {
         let mut catch_up = CatchUp::default();
         for (peer, lost_count) in [(PEER, 3), (OTHER, 4), (PEER, 10)] {
             catch_up.missed(peer, 5);
-            catch_up.started(
+            catch_up.start_batch(
                 Instant::ZERO,
                 peer,
                 SliceEnd { next: 9, lost_count, is_last: false },

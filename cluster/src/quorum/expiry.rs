@@ -30,7 +30,7 @@ use crate::mutation::{self, Archive, Draft, Mutation};
 use crate::time::WallTime;
 
 /// Returns true if a record has expired at `wall`. A tombstone never expires.
-pub(super) fn is_over(record: &Mutation<'_>, wall: WallTime) -> bool {
+pub(super) fn is_expired(record: &Mutation<'_>, wall: WallTime) -> bool {
     match (record.value, record.expires_at) {
         (_, None) => false,
         (None, Some(_)) => true,
@@ -44,24 +44,26 @@ pub(super) fn expiry_of(record: Option<&Archive>) -> Option<WallTime> {
 }
 
 /// Returns true if a serialized record has expired at `wall`, and false without a record.
-pub(super) fn is_archive_over(record: Option<&Archive>, wall: WallTime) -> bool {
-    record.is_some_and(|it| is_over(&mutation::access(it).expect("a local archive is valid"), wall))
+pub(super) fn is_archive_expired(record: Option<&Archive>, wall: WallTime) -> bool {
+    record.is_some_and(|it| {
+        is_expired(&mutation::access(it).expect("a local archive is valid"), wall)
+    })
 }
 
 /// Returns the record as a client may see it, with the value removed if it has expired.
-pub(super) fn judged(record: Option<Archive>, wall: WallTime) -> Option<Archive> {
-    if !is_archive_over(record.as_ref(), wall) {
+pub(super) fn apply_expiry(record: Option<Archive>, wall: WallTime) -> Option<Archive> {
+    if !is_archive_expired(record.as_ref(), wall) {
         return record;
     }
     let record = record.expect("an expired record exists");
-    let over = mutation::access(&record).expect("a local archive is valid");
-    Some(Rc::new(mutation::encode(&Mutation { value: None, ..over })))
+    let expired = mutation::access(&record).expect("a local archive is valid");
+    Some(Rc::new(mutation::encode(&Mutation { value: None, ..expired })))
 }
 
 /// Returns the record that a read-modify-write proposes, or a tombstone if the new value has
 /// already expired.
 pub(super) fn proposal(change: &mut Draft, ballot: Version, wall: WallTime) -> Archive {
-    if is_over(&change.mutation(), wall) {
+    if is_expired(&change.mutation(), wall) {
         return tombstone(change.mutation().key, ballot);
     }
     change.stamp(ballot)

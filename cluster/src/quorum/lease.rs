@@ -64,7 +64,7 @@ const HELD_BYTES_MAX: usize = 16 << 20;
 const HELD_BYTES: usize = 192;
 
 /// The holder of the leases that an earlier process may have granted.
-const UNKNOWN: NodeId = NodeId(0);
+const UNKNOWN_HOLDER: NodeId = NodeId(0);
 
 /// Returns true if `node` may obtain a lease for `token`.
 pub(super) fn may_hold(view: &View, node: NodeId, token: Token) -> bool {
@@ -87,14 +87,19 @@ pub struct Grants {
     /// member.
     unknown_until: Option<Instant>,
     /// The time by which all leases have expired.
-    last_end: Instant,
+    last_expiry: Instant,
 }
 
 impl Grants {
     /// Creates an empty table that grants leases of duration `term`, or none if it is `None`.
     #[must_use]
     pub fn new(term: Option<Duration>) -> Self {
-        Self { term, by_slot: FxHashMap::default(), unknown_until: None, last_end: Instant::ZERO }
+        Self {
+            term,
+            by_slot: FxHashMap::default(),
+            unknown_until: None,
+            last_expiry: Instant::ZERO,
+        }
     }
 
     /// Handles a new cluster view. Must be called before any request is served under that view.
@@ -103,7 +108,7 @@ impl Grants {
         // Assume a restart, because a member that has lost its directory cannot detect one.
         let may_have_granted = view.topology.version >= VERSION_LEASES;
         let until = if may_have_granted { now + term } else { Instant::ZERO };
-        self.last_end = self.last_end.max(*self.unknown_until.get_or_insert(until));
+        self.last_expiry = self.last_expiry.max(*self.unknown_until.get_or_insert(until));
     }
 
     /// Checks a peer's request before the replica handles it, and grants a lease if it requests
@@ -125,18 +130,18 @@ impl Grants {
         let Some(term) = self.term else { return Ok(()) };
         match kind {
             PeerRequestKind::ReadForLease => {
-                let is_taken =
+                let has_other_holder =
                     self.active_lease(now, token).is_some_and(|(holder, _)| holder != from);
-                if is_taken || !may_hold(view, from, token) {
+                if has_other_holder || !may_hold(view, from, token) {
                     // A plain reply could name the requester's earlier lease, which it would
                     // mistake for a new one.
                     return Err(Reason::Frozen);
                 }
-                self.last_end = now + term;
-                self.by_slot.insert(token.slot(), (from, self.last_end));
+                self.last_expiry = now + term;
+                self.by_slot.insert(token.slot(), (from, self.last_expiry));
                 Ok(())
             }
-            PeerRequestKind::Compare if now < self.last_end && view.placement.is_moving() => {
+            PeerRequestKind::Compare if now < self.last_expiry && view.placement.is_moving() => {
                 probe!(true, "a move waits for leases");
                 Err(Reason::Frozen)
             }
@@ -149,7 +154,7 @@ impl Grants {
     #[inline]
     pub fn lease_for(&self, now: Instant, token: Token, kind: ReplyKind) -> Option<Lease> {
         let (holder, until) = self.active_lease(now, token)?;
-        let counts = matches!(
+        let counts_in_quorum = matches!(
             kind,
             ReplyKind::Written { .. }
                 | ReplyKind::Found { .. }
@@ -158,23 +163,24 @@ impl Grants {
                 | ReplyKind::Accepted
         );
         let left_ms = until.saturating_since(now).as_nanos().div_ceil(1_000_000);
-        counts.then(|| Lease { holder, left_ms: u32::try_from(left_ms).unwrap_or(u32::MAX) })
+        counts_in_quorum
+            .then(|| Lease { holder, left_ms: u32::try_from(left_ms).unwrap_or(u32::MAX) })
     }
 
     /// Returns the holder and the expiry of the active lease on the token's slot.
     #[inline]
     fn active_lease(&self, now: Instant, token: Token) -> Option<(NodeId, Instant)> {
-        if now >= self.last_end {
+        if now >= self.last_expiry {
             return None;
         }
-        let unknown = self.unknown_until.map(|until| (UNKNOWN, until));
+        let unknown = self.unknown_until.map(|until| (UNKNOWN_HOLDER, until));
         self.by_slot.get(&token.slot()).copied().or(unknown).filter(|(_, until)| now < *until)
     }
 }
 
 /// A held lease: the version of a key on which a majority agreed when it granted the lease.
 #[derive(Debug)]
-struct Held {
+struct HeldLease {
     key: Rc<[u8]>,
     version: Version,
     /// See [`View::since`].
@@ -185,15 +191,15 @@ struct Held {
 
 /// The leases that one core holds, by key.
 #[derive(Debug, Default)]
-pub(super) struct Holdings {
-    by_token: FxHashMap<Token, Held>,
+pub(super) struct HeldLeases {
+    by_token: FxHashMap<Token, HeldLease>,
     /// The expiry, token and size of each lease, in order of acquisition. That is nearly expiry
     /// order.
-    ends: VecDeque<(Instant, Token, usize)>,
+    expiries: VecDeque<(Instant, Token, usize)>,
     bytes: usize,
 }
 
-impl Holdings {
+impl HeldLeases {
     /// Returns the version that the local replica must have to serve a read by itself, or `None` if
     /// no valid lease is held.
     pub(super) fn version(
@@ -204,19 +210,19 @@ impl Holdings {
         since: u64,
     ) -> Option<Version> {
         let held = self.by_token.get(&token)?;
-        let is_running = now.at < held.until && now.wall < held.wall_until;
-        (is_running && held.since == since && *held.key == *key).then_some(held.version)
+        let is_valid = now.at < held.until && now.wall < held.wall_until;
+        (is_valid && held.since == since && *held.key == *key).then_some(held.version)
     }
 
     /// Removes a few expired leases. Returns true if there is capacity for another one.
     pub(super) fn reclaim_expired(&mut self, now: Instant) -> bool {
         // Remove more than one per call, so that the table shrinks when fewer keys are read.
         for _ in 0..4 {
-            let Some((until, token, bytes)) = self.ends.front().copied() else { break };
+            let Some((until, token, bytes)) = self.expiries.front().copied() else { break };
             if now < until {
                 break;
             }
-            self.ends.pop_front();
+            self.expiries.pop_front();
             self.bytes -= bytes;
             if self.by_token.get(&token).is_some_and(|held| held.until <= now) {
                 self.by_token.remove(&token);
@@ -226,7 +232,7 @@ impl Holdings {
     }
 
     /// Stores the lease obtained by a read that was sent at `sent`.
-    pub(super) fn hold(
+    pub(super) fn insert_lease(
         &mut self,
         (token, key): (Token, Rc<[u8]>),
         since: u64,
@@ -239,9 +245,9 @@ impl Holdings {
         let (until, wall_until) = (sent.at + usable, sent.wall + usable);
         let bytes = HELD_BYTES + key.len();
         self.bytes += bytes;
-        self.ends.push_back((until, token, bytes));
-        self.by_token.insert(token, Held { key, version, since, until, wall_until });
-        assert!(self.by_token.len() <= self.ends.len(), "each lease has an end");
+        self.expiries.push_back((until, token, bytes));
+        self.by_token.insert(token, HeldLease { key, version, since, until, wall_until });
+        assert!(self.by_token.len() <= self.expiries.len(), "each lease has an end");
     }
 }
 
@@ -252,12 +258,18 @@ mod tests {
     #[test]
     fn held_leases_are_bounded_and_release_memory() {
         const TERM: Duration = Duration::from_millis(500);
-        let (mut holdings, key) = (Holdings::default(), Rc::<[u8]>::from([7; 1_000]));
+        let (mut holdings, key) = (HeldLeases::default(), Rc::<[u8]>::from([7; 1_000]));
         let sent = Now::new(Instant::ZERO, WallTime::EPOCH);
         let mut count = 0;
         while holdings.reclaim_expired(sent.at) {
             assert!(count * key.len() < HELD_BYTES_MAX, "{count} leases are held");
-            holdings.hold((Token(count as u64), Rc::clone(&key)), 1, Version::ZERO, sent, TERM);
+            holdings.insert_lease(
+                (Token(count as u64), Rc::clone(&key)),
+                1,
+                Version::ZERO,
+                sent,
+                TERM,
+            );
             count += 1;
         }
         assert!((0..count).all(|_| holdings.reclaim_expired(sent.at + TERM)));

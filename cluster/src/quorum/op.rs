@@ -149,7 +149,7 @@ pub(super) enum Status {
     /// The request must be retried later, because the replica's topology differs or is changing.
     RetryPending(Reason),
     // The request was sent, and its reply is outstanding.
-    Asked,
+    Sent,
     // The replica has acknowledged the request.
     Yes,
     // The replica has rejected the request.
@@ -166,7 +166,7 @@ pub(super) enum Status {
 impl Status {
     /// Returns true if the replica has acknowledged the request or still may.
     pub(super) const fn may_acknowledge(self) -> bool {
-        matches!(self, Self::Yes | Self::Asked | Self::RetryPending(_))
+        matches!(self, Self::Yes | Self::Sent | Self::RetryPending(_))
     }
 
     /// Returns true if the replica would accept a higher version.
@@ -218,21 +218,21 @@ impl Targets {
         self.nodes.iter().find(|it| it.0 == node).map(|it| it.1)
     }
 
-    pub(super) fn count(&self, is: impl Fn(Status) -> bool) -> usize {
-        self.nodes.iter().filter(|it| is(it.1)).count()
+    pub(super) fn count(&self, predicate: impl Fn(Status) -> bool) -> usize {
+        self.nodes.iter().filter(|it| predicate(it.1)).count()
     }
 
-    /// Checks whether the replicas matching `is` form a quorum in both sets. Returns `None` if they
+    /// Checks whether the replicas matching `predicate` form a quorum in both sets. Returns `None` if they
     /// do, and otherwise the matching and required counts of the first set that falls short.
     #[inline]
     pub(super) fn shortfall(
         &self,
         quorum: Quorum,
-        is: impl Fn(Status) -> bool,
+        predicate: impl Fn(Status) -> bool,
     ) -> Option<(usize, usize)> {
         let (mut present, mut next) = (0, 0);
         for (at, (_, status)) in self.nodes.iter().enumerate() {
-            if is(*status) {
+            if predicate(*status) {
                 present += usize::from(at < self.present_count);
                 next += (self.next >> at & 1) as usize;
             }
@@ -253,13 +253,13 @@ impl Targets {
         }
     }
 
-    pub(super) fn yes(&self) -> usize {
+    pub(super) fn ack_count(&self) -> usize {
         self.count(|it| it == Status::Yes)
     }
 
     /// Returns true if a replica may have applied the operation or still may.
     pub(super) fn may_be_applied(&self) -> bool {
-        self.count(|it| matches!(it, Status::Yes | Status::Asked | Status::Lost)) > 0
+        self.count(|it| matches!(it, Status::Yes | Status::Sent | Status::Lost)) > 0
     }
 
     /// Returns the last rejection, if any.
@@ -276,7 +276,7 @@ impl Targets {
 
     /// Returns true if no reply or retry is outstanding.
     pub(super) fn is_settled(&self) -> bool {
-        self.count(|it| matches!(it, Status::Asked | Status::RetryPending(_))) == 0
+        self.count(|it| matches!(it, Status::Sent | Status::RetryPending(_))) == 0
     }
 }
 
@@ -287,14 +287,14 @@ pub(super) struct Common {
     pub(super) key: Rc<[u8]>,
     pub(super) client: ClientId,
     pub(super) level: Level,
-    pub(super) until: Instant,
+    pub(super) deadline: Instant,
     /// The memory charge for the request's key and value.
     pub(super) charge: Option<Rc<Charge>>,
 }
 
 /// A record as returned by one replica.
 #[derive(Clone, Debug)]
-pub(super) struct ReplicaCopy {
+pub(super) struct ReplicaRecord {
     pub(super) from: NodeId,
     pub(super) rank: Rank,
     pub(super) is_in_order: bool,
@@ -312,7 +312,7 @@ pub(super) struct Rank {
 
 /// Returns the newest record that the replicas returned. Among equal records, only the first was
 /// retained in full.
-pub(super) fn newest(reported: &[ReplicaCopy]) -> Option<&ReplicaCopy> {
+pub(super) fn newest(reported: &[ReplicaRecord]) -> Option<&ReplicaRecord> {
     reported.iter().rev().max_by_key(|it| (it.rank, it.record.is_some()))
 }
 
@@ -327,10 +327,10 @@ mod tests {
         ReplicaSet::stable(nodes.iter().map(|node| NodeId(*node)).collect(), 1)
     }
 
-    fn targets(known: &[(u16, Status)]) -> Targets {
-        let nodes: Vec<u16> = known.iter().map(|(node, _)| *node).collect();
+    fn targets(statuses: &[(u16, Status)]) -> Targets {
+        let nodes: Vec<u16> = statuses.iter().map(|(node, _)| *node).collect();
         let mut targets = Targets::new(&set(&nodes));
-        for (node, status) in known {
+        for (node, status) in statuses {
             targets.set(NodeId(*node), *status);
         }
         targets
@@ -342,16 +342,20 @@ mod tests {
         let table = [
             (Status::Unsent, [false, false, false, true, false]),
             (MOVED, [false, true, false, false, true]),
-            (Status::Asked, [false, true, true, false, false]),
+            (Status::Sent, [false, true, true, false, false]),
             (Status::Yes, [true, true, true, true, false]),
             (FULL, [false, false, false, true, false]),
             (Status::Preempted, [false, false, false, true, false]),
             (Status::Lost, [false, false, true, true, false]),
         ];
-        for (status, [yes, hope, may_be_applied, is_settled, needs_retry]) in table {
+        for (status, [ack_count, may_ack, may_be_applied, is_settled, needs_retry]) in table {
             let one = targets(&[(1, Status::Unsent), (2, status)]);
             let possible_acks = one.count(Status::may_acknowledge);
-            assert_eq!((one.yes(), possible_acks), (yes.into(), hope.into()), "{status:?}");
+            assert_eq!(
+                (one.ack_count(), possible_acks),
+                (ack_count.into(), may_ack.into()),
+                "{status:?}"
+            );
             assert_eq!(one.may_be_applied(), may_be_applied, "{status:?}");
             assert_eq!(one.is_settled(), is_settled, "{status:?}");
             assert_eq!(one.needs_retry(), needs_retry, "{status:?}");
@@ -371,7 +375,7 @@ mod tests {
         shortfall_with(1, Some((1, 2)));
         shortfall_with(2, Some((1, 2)));
         shortfall_with(4, None);
-        moving.set(NodeId(4), Status::Asked);
+        moving.set(NodeId(4), Status::Sent);
         assert_eq!(
             moving.shortfall(quorum, |it| it == Status::Yes),
             Some((1, 2)),
@@ -388,9 +392,9 @@ mod tests {
         let nodes = |numbers: [u16; 3]| numbers.map(NodeId);
         let set = ReplicaSet::moving(&nodes([1, 2, 3]), &nodes([3, 4, 5]), 1);
         let quorum = Quorum { present: 2, next: 2 };
-        let why = |known: &[(u16, Status)]| {
+        let why = |statuses: &[(u16, Status)]| {
             let mut moving = Targets::new(&set);
-            known.iter().for_each(|(node, status)| assert!(moving.set(NodeId(*node), *status)));
+            statuses.iter().for_each(|(node, status)| assert!(moving.set(NodeId(*node), *status)));
             moving.timed_out(quorum)
         };
         let timed_out = |answered| Why::TimedOut { answered, needed: 2 };
@@ -415,7 +419,13 @@ mod tests {
         let reported = |from, number| {
             let version = Version { timestamp: crate::model::Timestamp(number), node: NodeId(1) };
             let rank = Rank { version, has_value: true };
-            ReplicaCopy { from: NodeId(from), rank, is_in_order: true, record: None, charge: None }
+            ReplicaRecord {
+                from: NodeId(from),
+                rank,
+                is_in_order: true,
+                record: None,
+                charge: None,
+            }
         };
         let reported = [reported(1, 4), reported(2, 5), reported(3, 5)];
         assert_eq!(newest(&reported).map(|it| it.from), Some(NodeId(2)));

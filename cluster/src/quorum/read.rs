@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use super::op::{Common, Rank, ReplicaCopy, Status, Targets, Why, newest};
+use super::op::{Common, Rank, ReplicaRecord, Status, Targets, Why, newest};
 use crate::model::{NodeId, Version};
 use crate::mutation::Archive;
 use crate::quorum::thresholds::Quorum;
@@ -35,7 +35,7 @@ pub(super) enum ReadProgress {
 
 /// A read's use of a [lease](super::lease).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Leasing {
+pub(super) enum LeaseUse {
     No,
     /// The read requests a lease, and every remote replica that has replied so far granted at least
     /// `term`.
@@ -54,18 +54,18 @@ pub(super) struct QuorumRead {
     pub(super) targets: Targets,
     pub(super) quorum: Quorum,
     must_agree: bool,
-    received: SmallVec<[ReplicaCopy; 5]>,
+    received: SmallVec<[ReplicaRecord; 5]>,
     /// The attempt number. Replies to earlier attempts are ignored.
     pub(super) attempt: u8,
     pub(super) is_decided: bool,
     /// True while an earlier write by the same client to the same key is undecided.
     pub(super) is_blocked: bool,
-    pub(super) leasing: Leasing,
+    pub(super) lease_use: LeaseUse,
 }
 
 impl QuorumRead {
     pub(super) fn new(common: Common, targets: Targets, quorum: Quorum, must_agree: bool) -> Self {
-        let (received, leasing) = (SmallVec::new(), Leasing::No);
+        let (received, lease_use) = (SmallVec::new(), LeaseUse::No);
         let (attempt, is_decided, is_blocked) = (0, false, false);
         Self {
             common,
@@ -76,19 +76,19 @@ impl QuorumRead {
             attempt,
             is_decided,
             is_blocked,
-            leasing,
+            lease_use,
         }
     }
 
     /// Returns true if a record of this rank may be the result and must be retained.
-    pub(super) fn wants(&self, rank: Rank) -> bool {
+    pub(super) fn needs_record(&self, rank: Rank) -> bool {
         newest(&self.received).is_none_or(|newest| newest.rank < rank)
     }
 
     /// Handles a replica's record.
-    pub(super) fn on_replica_record(&mut self, received: ReplicaCopy) -> ReadProgress {
-        let asked = matches!(self.targets.status(received.from), Some(Status::Asked));
-        if !asked {
+    pub(super) fn on_replica_record(&mut self, received: ReplicaRecord) -> ReadProgress {
+        let is_in_flight = matches!(self.targets.status(received.from), Some(Status::Sent));
+        if !is_in_flight {
             return ReadProgress::Pending;
         }
         self.targets.set(received.from, Status::Yes);
@@ -98,7 +98,7 @@ impl QuorumRead {
 
     /// Retargets the read to the current replicas of its key. If the set has changed, all are read
     /// again, because a replica that counts only now may have replied before it was backfilled.
-    pub(super) fn move_to(&mut self, set: &ReplicaSet) {
+    pub(super) fn retarget(&mut self, set: &ReplicaSet) {
         if set.since() != self.targets.since() {
             self.received.clear();
             self.targets = Targets::new(set);
@@ -114,7 +114,7 @@ impl QuorumRead {
     }
 
     /// Discards all replies if one came from a store that the replica has since lost.
-    pub(super) fn forget(&mut self, node: NodeId) {
+    pub(super) fn discard_reply(&mut self, node: NodeId) {
         if self.received.iter().any(|received| received.from == node) {
             self.received.clear();
             self.targets.nodes.iter_mut().for_each(|it| it.1 = Status::Unsent);
@@ -142,7 +142,7 @@ impl QuorumRead {
             let too_few = Why::TooFew { reachable, needed };
             return ReadProgress::Failed(self.targets.refusal().map_or(too_few, Why::Refused));
         }
-        if self.must_agree && !self.do_agree() {
+        if self.must_agree && !self.replicas_agree() {
             self.is_decided = true;
             return ReadProgress::Disagreed;
         }
@@ -152,7 +152,7 @@ impl QuorumRead {
         ReadProgress::Decided(newest.record.clone())
     }
 
-    fn do_agree(&self) -> bool {
+    fn replicas_agree(&self) -> bool {
         self.received
             .iter()
             .all(|it| it.is_in_order && it.rank.version == self.received[0].rank.version)
@@ -216,12 +216,12 @@ mod tests {
             key: Rc::from(&b"k"[..]),
             client: ClientId::default(),
             level: Level::Quorum,
-            until: Instant::ZERO,
+            deadline: Instant::ZERO,
             charge: None,
         };
         let mut targets = Targets::new(&set([1, 2, 3]));
         for node in 1..=3 {
-            targets.set(NodeId(node), Status::Asked);
+            targets.set(NodeId(node), Status::Sent);
         }
         QuorumRead::new(common, targets, Quorum::of(needed), must_agree)
     }
@@ -231,12 +231,12 @@ mod tests {
     }
 
     /// Returns a replica's reply: a version, with or without a value.
-    fn received(from: u16, number: u64, value: Option<&[u8]>) -> ReplicaCopy {
+    fn received(from: u16, number: u64, value: Option<&[u8]>) -> ReplicaRecord {
         let version = Version { timestamp: Timestamp(number), node: NodeId(1) };
         let record = Mutation::new(b"k", value, version);
         let record = (number > 0).then(|| Rc::new(mutation::encode(&record)));
         let rank = Rank { version, has_value: value.is_some() };
-        ReplicaCopy { from: NodeId(from), rank, is_in_order: true, record, charge: None }
+        ReplicaRecord { from: NodeId(from), rank, is_in_order: true, record, charge: None }
     }
 
     /// Summarizes the progress of a read as one word and the value found.
@@ -284,16 +284,16 @@ mod tests {
     fn read_prefers_values_and_newer_versions() {
         let mut read = read(2, false);
         read.on_replica_record(received(1, 5, None));
-        assert!(read.wants(received(2, 5, Some(b"v")).rank));
-        assert!(!read.wants(received(2, 5, None).rank), "it is known");
-        assert!(!read.wants(received(2, 4, Some(b"u")).rank));
-        assert!(read.wants(received(2, 6, None).rank));
+        assert!(read.needs_record(received(2, 5, Some(b"v")).rank));
+        assert!(!read.needs_record(received(2, 5, None).rank), "it is known");
+        assert!(!read.needs_record(received(2, 4, Some(b"u")).rank));
+        assert!(read.needs_record(received(2, 6, None).rank));
         assert_eq!(outcome(&read.on_replica_record(received(2, 5, Some(b"v")))), found(b"v"));
     }
 
     #[test]
     fn replicas_agree_when_all_accepted_one_version() {
-        let agree = |second: ReplicaCopy| {
+        let agree = |second: ReplicaRecord| {
             let mut read = read(2, true);
             assert_eq!(outcome(&read.on_replica_record(received(1, 5, Some(b"v")))), PENDING);
             let first = outcome(&read.on_replica_record(second));
@@ -308,7 +308,7 @@ mod tests {
         assert_eq!(agree(received(2, 6, Some(b"w"))).0, "disagreed");
         assert_eq!(agree(received(2, 4, Some(b"u"))).0, "disagreed");
         assert_eq!(
-            agree(ReplicaCopy { is_in_order: false, ..received(2, 5, Some(b"v")) }).0,
+            agree(ReplicaRecord { is_in_order: false, ..received(2, 5, Some(b"v")) }).0,
             "disagreed"
         );
     }
@@ -376,11 +376,11 @@ mod tests {
     fn replica_change_voids_earlier_answers() {
         let mut read = read(2, false);
         read.on_replica_record(received(1, 5, Some(b"v")));
-        read.move_to(&set([1, 2, 3]));
+        read.retarget(&set([1, 2, 3]));
         assert_eq!(read.targets.status(NodeId(1)), Some(Status::Yes), "nothing has changed");
         let nodes = [1, 2, 3].map(NodeId);
-        read.move_to(&ReplicaSet::moving(&nodes, &nodes, 77));
-        assert_eq!((read.record_bytes(), read.targets.yes()), (0, 0));
+        read.retarget(&ReplicaSet::moving(&nodes, &nodes, 77));
+        assert_eq!((read.record_bytes(), read.targets.ack_count()), (0, 0));
         assert_eq!(read.targets.status(NodeId(2)), Some(Status::Unsent), "all are asked again");
         assert_eq!(read.attempt, 1);
     }

@@ -145,7 +145,7 @@ pub struct Context<'a> {
     /// The state of the node's replicas.
     pub replica_state: ReplicaState,
     /// For a recovering node, returns true if it has caught up on a token.
-    pub is_whole: &'a dyn Fn(Token) -> bool,
+    pub is_complete: &'a dyn Fn(Token) -> bool,
     /// The current wall time.
     pub wall: WallTime,
     /// The wall time at which this process started serving. Any data that the node has lost was
@@ -157,7 +157,7 @@ impl Context<'_> {
     /// Returns the state of the node's replica of one token.
     fn state_of(&self, token: Token) -> ReplicaState {
         match self.replica_state {
-            ReplicaState::Recovering if (self.is_whole)(token) => ReplicaState::Serving,
+            ReplicaState::Recovering if (self.is_complete)(token) => ReplicaState::Serving,
             replica_state => replica_state,
         }
     }
@@ -229,12 +229,12 @@ impl Replica {
         records: &mut impl Records,
         clock: &mut HybridClock,
         context: &Context<'_>,
-        ask: PeerRequest,
+        header: PeerRequest,
         token: Token,
         mutation: &Mutation<'_>,
     ) -> Result<Response, Busy> {
         let (request, kind, is_brief) =
-            (ask.request, ask.kind.base_kind(), ask.kind != ask.kind.base_kind());
+            (header.request, header.kind.base_kind(), header.kind != header.kind.base_kind());
         if kind == PeerRequestKind::Clock {
             return Ok(Response::plain(request, ReplyKind::Clock));
         }
@@ -242,7 +242,7 @@ impl Replica {
             let epoch = context.view.epoch();
             Response::plain(request, ReplyKind::Refused { epoch, reason })
         };
-        if let Some(reason) = refusal_reason(context, PeerRequest { kind, ..ask }, token) {
+        if let Some(reason) = refusal_reason(context, PeerRequest { kind, ..header }, token) {
             return Ok(refused(reason));
         }
         let version = match kind {
@@ -270,12 +270,12 @@ impl Replica {
                 if let Some(reason) = may_have_lost_newer(context, clock, token, version) {
                     return Ok(refused(reason));
                 }
-                let is_possible =
+                let is_within_drift =
                     |newest: Version| clock.check(newest.timestamp, context.wall).is_ok();
-                self.write(records, request, token, mutation, is_possible)
+                self.write(records, request, token, mutation, is_within_drift)
             }
             PeerRequestKind::Repair | PeerRequestKind::Merge => {
-                self.repair(records, ask, token, mutation)
+                self.repair(records, header, token, mutation)
             }
             PeerRequestKind::Accept if !is_brief => {
                 self.accept(records, request, token, fence, mutation)
@@ -284,7 +284,7 @@ impl Replica {
                 self.accept_delta(records, request, token, fence, mutation)
             }
             PeerRequestKind::Prepare | PeerRequestKind::PrepareBrief => {
-                self.prepare(records, ask, token, mutation.key, version)
+                self.prepare(records, header, token, mutation.key, version)
             }
             // Range requests are handled by the owner of the store (see `comparable`), and
             // watermarks by its driver.
@@ -297,7 +297,7 @@ impl Replica {
         };
         self.assert_invariants();
         match result {
-            Ok(answer) => Ok(answer),
+            Ok(response) => Ok(response),
             Err(Unready::Busy) => Err(Busy),
             Err(Unready::Refused(reason)) => Ok(refused(reason)),
         }
@@ -325,7 +325,7 @@ impl Replica {
         request: u64,
         token: Token,
         mutation: &Mutation<'_>,
-        is_possible: impl Fn(Version) -> bool,
+        is_within_drift: impl Fn(Version) -> bool,
     ) -> Result<Response, Unready> {
         // A write that a flush covers is not acknowledged. The coordinator retries it with a higher
         // version.
@@ -338,7 +338,7 @@ impl Replica {
             Applied::Won { replaced } => (replaced, Hold::Appended, None),
             Applied::Superseded => {
                 let newest = records.version(token, mutation.key)?;
-                if !is_possible(newest) {
+                if !is_within_drift(newest) {
                     // The record was written while most clocks were wrong. It is not a concurrent
                     // write that may legitimately win, and no node can issue a higher version yet.
                     probe!(true, "a record from the future");
@@ -396,15 +396,15 @@ impl Replica {
         let ballot = mutation.version;
         let promise = self.promise_of(mutation.key);
         let accepted = records.version(token, mutation.key)?;
-        let removed = records.floor().max(fence);
-        let bound = self.bound(mutation.key).max(accepted).max(removed);
+        let purged_through = records.floor().max(fence);
+        let bound = self.bound(mutation.key).max(accepted).max(purged_through);
         // A record merged by a repair was not accepted, and the promised proposer does not know of
         // it.
         let is_overtaken = self.is_overtaken(mutation.key);
         probe!(is_overtaken && accepted == ballot, "overtaken accept");
         let is_repeated = accepted == ballot && ballot > self.floor && !is_overtaken;
-        let may = promise == Some(ballot) || ballot > bound;
-        if !is_repeated && (!may || accepted > ballot || removed >= ballot) {
+        let may_accept = promise == Some(ballot) || ballot > bound;
+        if !is_repeated && (!may_accept || accepted > ballot || purged_through >= ballot) {
             return Ok(Response::plain(request, ReplyKind::Preempted { by: bound.into() }));
         }
         let applied = records.apply(token, mutation)?;
@@ -463,7 +463,7 @@ impl Replica {
             records.promise(through)?;
         }
         assert!(ballot <= records.promised(), "a promise is kept over a restart");
-        self.note(key, ballot);
+        self.record_promise(key, ballot);
         let kind = if is_brief {
             ReplyKind::PromisedBrief { is_in_order }
         } else {
@@ -492,15 +492,15 @@ impl Replica {
         self.by_key.get(key).is_some_and(|it| it.is_overtaken)
     }
 
-    fn note(&mut self, key: &[u8], ballot: Version) {
-        let before = self.by_key.get(key).copied();
+    fn record_promise(&mut self, key: &[u8], ballot: Version) {
+        let previous = self.by_key.get(key).copied();
         // The key stays overtaken, because another proposer may still continue from the earlier
         // promise.
-        let is_overtaken = before.is_some_and(|before| before.is_overtaken);
+        let is_overtaken = previous.is_some_and(|previous| previous.is_overtaken);
         self.by_key.insert(key.into(), Promise { ballot, is_overtaken });
-        if let Some(before) = before {
-            assert!(before.ballot < ballot, "a promise only grows");
-            self.by_version.remove(&(before.ballot, key.into()));
+        if let Some(previous) = previous {
+            assert!(previous.ballot < ballot, "a promise only grows");
+            self.by_version.remove(&(previous.ballot, key.into()));
         }
         self.by_version.insert((ballot, key.into()));
         if self.by_key.len() > PROMISE_COUNT_MAX {
@@ -536,10 +536,10 @@ impl Replica {
 /// Returns the rejection to send if the replica cannot serve the request.
 pub fn comparable(
     context: &Context<'_>,
-    ask: PeerRequest,
+    header: PeerRequest,
     token: Token,
 ) -> Result<bool, ReplyKind> {
-    match refusal_reason(context, ask, token) {
+    match refusal_reason(context, header, token) {
         None => Ok(context.state_of(token) == ReplicaState::Serving),
         Some(reason) => Err(ReplyKind::Refused { epoch: context.view.epoch(), reason }),
     }
@@ -550,8 +550,8 @@ pub fn comparable(
 pub struct Busy;
 
 /// Returns the reason why this node cannot serve the request, regardless of its store's contents.
-fn refusal_reason(context: &Context<'_>, ask: PeerRequest, token: Token) -> Option<Reason> {
-    if ask.epoch != context.view.since(token) {
+fn refusal_reason(context: &Context<'_>, header: PeerRequest, token: Token) -> Option<Reason> {
+    if header.epoch != context.view.since(token) {
         return Some(Reason::Epoch);
     }
     match context.state_of(token) {
@@ -559,7 +559,7 @@ fn refusal_reason(context: &Context<'_>, ask: PeerRequest, token: Token) -> Opti
         ReplicaState::Frozen => Some(Reason::Frozen),
         ReplicaState::Recovering
             if matches!(
-                ask.kind,
+                header.kind,
                 PeerRequestKind::Read | PeerRequestKind::Prepare | PeerRequestKind::Accept
             ) =>
         {
@@ -567,7 +567,7 @@ fn refusal_reason(context: &Context<'_>, ask: PeerRequest, token: Token) -> Opti
         }
         ReplicaState::Verifying
             if matches!(
-                ask.kind,
+                header.kind,
                 PeerRequestKind::Read | PeerRequestKind::Prepare | PeerRequestKind::Accept
             ) =>
         {

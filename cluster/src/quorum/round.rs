@@ -54,7 +54,7 @@ use std::collections::BTreeMap;
 use smallvec::SmallVec;
 
 use super::Archive;
-use super::op::{Common, Rank, ReplicaCopy, Status, Targets, Why, newest};
+use super::op::{Common, Rank, ReplicaRecord, Status, Targets, Why, newest};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::quorum::thresholds::Quorum;
 
@@ -65,14 +65,14 @@ use crate::probe;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// Backing off between two attempts.
-    Pausing,
+    Backoff,
     Preparing,
     /// A majority has promised, and the driver is computing the new value.
     Computing,
     /// A deletion found no record, and the round waits for the remaining replicas to confirm that.
     Confirming,
     Accepting,
-    Ended,
+    Complete,
 }
 
 /// The state of a round after an event, which determines the caller's next step.
@@ -106,19 +106,19 @@ pub(super) struct Round {
     /// The versions of intermediate results, which a later operation of the round has replaced.
     pub(super) superseded: BTreeMap<OpId, Version>,
     pub(super) attempt: u8,
-    pub(super) tries: u32,
+    pub(super) attempt_count: u32,
     /// True if the key's replica set changed while the driver was computing the new value.
     pub(super) is_moved: bool,
     /// True if the prepare phase is waiting only for the value of the newest record.
     pub(super) is_value_missing: bool,
     /// The promises of the current attempt, each with the replica's record.
-    reported: SmallVec<[ReplicaCopy; 5]>,
+    reported: SmallVec<[ReplicaRecord; 5]>,
     /// The proposed record, during the accept phase.
     pub(super) proposed: Option<Archive>,
-    /// The ballots that some replica may have accepted. All of them proposed `kept`, which was
+    /// The ballots that some replica may have accepted. All of them proposed `retained`, which was
     /// computed from the version `base`.
     uncertain: SmallVec<[Version; 2]>,
-    kept: Option<Archive>,
+    retained: Option<Archive>,
     base: Version,
 }
 
@@ -129,17 +129,17 @@ impl Round {
             ops: SmallVec::new(),
             targets: Targets::default(),
             quorum,
-            phase: Phase::Pausing,
+            phase: Phase::Backoff,
             ballot: Version::ZERO,
             superseded: BTreeMap::new(),
             attempt: 0,
-            tries: 0,
+            attempt_count: 0,
             is_moved: false,
             is_value_missing: false,
             reported: SmallVec::new(),
             proposed: None,
             uncertain: SmallVec::new(),
-            kept: None,
+            retained: None,
             base: Version::ZERO,
         }
     }
@@ -147,11 +147,11 @@ impl Round {
     /// Starts the prepare phase of a new attempt.
     pub(super) fn prepare(&mut self, targets: Targets, ballot: Version) {
         assert!(ballot > self.ballot);
-        assert_eq!(self.phase, Phase::Pausing, "one try at a time");
+        assert_eq!(self.phase, Phase::Backoff, "one try at a time");
         self.targets = targets;
         self.ballot = ballot;
         self.attempt = self.attempt.wrapping_add(1);
-        self.tries += 1;
+        self.attempt_count += 1;
         self.reported.clear();
         self.proposed = None;
         self.is_moved = false;
@@ -175,7 +175,7 @@ impl Round {
     }
 
     /// Returns true if a record of this rank may be the newest, and must therefore be kept.
-    pub(super) fn wants(&self, rank: Rank) -> bool {
+    pub(super) fn needs_record(&self, rank: Rank) -> bool {
         newest(&self.reported)
             .is_none_or(|newest| (newest.rank, newest.record.is_some()) < (rank, true))
     }
@@ -186,9 +186,9 @@ impl Round {
     }
 
     /// Handles a replica's promise, which includes its record.
-    pub(super) fn on_promise(&mut self, reported: ReplicaCopy) -> RoundProgress {
-        let is_asked = matches!(self.targets.status(reported.from), Some(Status::Asked));
-        if !matches!(self.phase, Phase::Preparing | Phase::Confirming) || !is_asked {
+    pub(super) fn on_promise(&mut self, reported: ReplicaRecord) -> RoundProgress {
+        let is_in_flight = matches!(self.targets.status(reported.from), Some(Status::Sent));
+        if !matches!(self.phase, Phase::Preparing | Phase::Confirming) || !is_in_flight {
             return RoundProgress::Pending;
         }
         self.targets.set(reported.from, Status::Yes);
@@ -198,7 +198,7 @@ impl Round {
         {
             return self.evaluate();
         }
-        assert!(self.reported.len() >= self.targets.yes(), "each promise came with a copy");
+        assert!(self.reported.len() >= self.targets.ack_count(), "each promise came with a copy");
         let newest = newest(&self.reported).expect("at least one is needed").clone();
         self.is_value_missing = newest.rank.has_value && newest.record.is_none();
         if self.is_value_missing {
@@ -208,7 +208,7 @@ impl Round {
             self.base = newest.rank.version;
             if self.ops.len() > 1 && self.base >= self.version_before(self.ops.len() - 1) {
                 // The first result would be older than the record that it replaces.
-                self.phase = Phase::Pausing;
+                self.phase = Phase::Backoff;
                 return RoundProgress::Preempted;
             }
         } else {
@@ -219,7 +219,7 @@ impl Round {
             self.phase = Phase::Computing;
             probe!(true, "adopt");
             return RoundProgress::Adopt(
-                self.kept.clone().expect("an uncertain try has proposed it"),
+                self.retained.clone().expect("an uncertain try has proposed it"),
             );
         }
         self.phase = Phase::Computing;
@@ -239,7 +239,7 @@ impl Round {
     /// not, `record` is proposed.
     pub(super) fn confirm(&mut self, record: Archive) -> RoundProgress {
         assert!(self.is_unanimous() && self.uncertain.is_empty());
-        self.kept = Some(record);
+        self.retained = Some(record);
         self.phase = Phase::Confirming;
         self.evaluate()
     }
@@ -249,18 +249,18 @@ impl Round {
         assert_eq!(self.phase, Phase::Confirming);
         probe!(true, "deletion of nothing is written");
         self.phase = Phase::Computing;
-        RoundProgress::Adopt(self.kept.take().expect("a confirming round has a record"))
+        RoundProgress::Adopt(self.retained.take().expect("a confirming round has a record"))
     }
 
     fn evaluate_confirmations(&mut self) -> RoundProgress {
         let has_newer = self.reported.iter().any(|it| it.rank.version > self.base);
-        if has_newer || self.targets.count(|it| !matches!(it, Status::Yes | Status::Asked)) > 0 {
+        if has_newer || self.targets.count(|it| !matches!(it, Status::Yes | Status::Sent)) > 0 {
             return self.abandon_confirmation();
         }
-        if self.targets.count(|it| it == Status::Asked) > 0 {
+        if self.targets.count(|it| it == Status::Sent) > 0 {
             return RoundProgress::Pending;
         }
-        (self.phase, self.ballot) = (Phase::Ended, self.base);
+        (self.phase, self.ballot) = (Phase::Complete, self.base);
         RoundProgress::Done
     }
 
@@ -291,7 +291,7 @@ impl Round {
             && self.targets.shortfall(self.quorum, has_accepted).is_none()
         {
             assert!(self.proposed.is_some(), "an accepted round has a proposal");
-            self.phase = Phase::Ended;
+            self.phase = Phase::Complete;
             return RoundProgress::Done;
         }
         let Some((reachable, needed)) =
@@ -300,14 +300,14 @@ impl Round {
             return RoundProgress::Pending;
         };
         // Wait for the last replica, because its reply determines whether the attempt is uncertain.
-        let is_waiting = self.targets.count(|it| it == Status::Asked) > 0;
+        let is_waiting = self.targets.count(|it| it == Status::Sent) > 0;
         if self.phase == Phase::Accepting && is_waiting {
             return RoundProgress::Pending;
         }
-        self.note_uncertain();
-        self.phase = Phase::Pausing;
-        let may_try_again = |it: Status| it.may_acknowledge() || it == Status::Preempted;
-        if self.targets.shortfall(self.quorum, may_try_again).is_none() {
+        self.record_uncertain();
+        self.phase = Phase::Backoff;
+        let may_retry = |it: Status| it.may_acknowledge() || it == Status::Preempted;
+        if self.targets.shortfall(self.quorum, may_retry).is_none() {
             return RoundProgress::Preempted;
         }
         let too_few = Why::TooFew { reachable, needed };
@@ -317,19 +317,19 @@ impl Round {
     /// Aborts the current attempt, for example because the key's replica set has changed. Its
     /// promises and acceptances no longer count.
     pub(super) fn abort_attempt(&mut self) {
-        assert!(!matches!(self.phase, Phase::Ended));
-        self.note_uncertain();
-        self.phase = Phase::Pausing;
+        assert!(!matches!(self.phase, Phase::Complete));
+        self.record_uncertain();
+        self.phase = Phase::Backoff;
     }
 
     /// Records the ballot of the current attempt as uncertain if a replica may have accepted it.
-    pub(super) fn note_uncertain(&mut self) {
+    pub(super) fn record_uncertain(&mut self) {
         if self.phase == Phase::Accepting && self.targets.may_be_applied() {
             assert!(self.proposed.is_some(), "a possibly accepted round has a proposal");
             assert!(self.uncertain.last().is_none_or(|last| *last < self.ballot));
             self.uncertain.push(self.ballot);
             probe!(self.uncertain.len() == 2, "two uncertain tries");
-            self.kept.clone_from(&self.proposed);
+            self.retained.clone_from(&self.proposed);
         }
     }
 
@@ -371,17 +371,17 @@ mod tests {
     }
 
     /// A promise of a replica, with a value at version `number`.
-    fn reported(from: u16, number: u64) -> ReplicaCopy {
+    fn reported(from: u16, number: u64) -> ReplicaRecord {
         let rank = Rank { version: version(number), has_value: true };
         let record = Some(archive(&[u8::try_from(number).unwrap()], number));
-        ReplicaCopy { from: NodeId(from), rank, is_in_order: true, record, charge: None }
+        ReplicaRecord { from: NodeId(from), rank, is_in_order: true, record, charge: None }
     }
 
-    fn asked() -> Targets {
+    fn sent_targets() -> Targets {
         let three = [1, 2, 3].into_iter().map(NodeId).collect();
         let mut targets = Targets::new(&ReplicaSet::stable(three, 1));
         for node in 1..=3 {
-            targets.set(NodeId(node), Status::Asked);
+            targets.set(NodeId(node), Status::Sent);
         }
         targets
     }
@@ -393,11 +393,11 @@ mod tests {
             key: Rc::from(&b"k"[..]),
             client: ClientId::default(),
             level: Level::Linearizable,
-            until: Instant::ZERO,
+            deadline: Instant::ZERO,
             charge: None,
         };
         let mut round = Round::new(common, Quorum::of(2));
-        round.prepare(asked(), version(100));
+        round.prepare(sent_targets(), version(100));
         round
     }
 
@@ -405,13 +405,13 @@ mod tests {
     fn accepting() -> Round {
         let mut round = preparing();
         round.on_promise(reported(1, 5));
-        assert_eq!(says(&round.on_promise(reported(2, 5))), "compute 5 of 5");
-        round.accept(asked(), archive(b"new", 100));
+        assert_eq!(describe(&round.on_promise(reported(2, 5))), "compute 5 of 5");
+        round.accept(sent_targets(), archive(b"new", 100));
         round
     }
 
     /// Formats the progress of a round for assertions.
-    fn says(progress: &RoundProgress) -> String {
+    fn describe(progress: &RoundProgress) -> String {
         let value = |record: &Archive| mutation::access(record).unwrap().value.unwrap().to_vec();
         match progress {
             RoundProgress::ValueMissing => "value missing".into(),
@@ -432,20 +432,20 @@ mod tests {
     #[test]
     fn round_starts_from_newest_of_a_majority() {
         let mut round = preparing();
-        assert_eq!(says(&round.on_promise(reported(1, 7))), "pending");
-        assert_eq!(says(&round.on_promise(reported(1, 7))), "pending", "once");
-        assert_eq!(says(&round.on_promise(reported(9, 8))), "pending", "not a replica");
-        assert_eq!(says(&round.on_accepted(NodeId(2))), "pending", "nothing is proposed");
-        assert!(!round.wants(reported(2, 7).rank), "it is known");
-        assert!(round.wants(reported(2, 8).rank));
-        assert_eq!(says(&round.on_promise(reported(3, 5))), "compute 7 of 7");
-        assert_eq!(says(&round.on_promise(reported(2, 9))), "pending", "it is being made");
-        assert_eq!(says(&round.on_failure(NodeId(2), FULL)), "pending");
+        assert_eq!(describe(&round.on_promise(reported(1, 7))), "pending");
+        assert_eq!(describe(&round.on_promise(reported(1, 7))), "pending", "once");
+        assert_eq!(describe(&round.on_promise(reported(9, 8))), "pending", "not a replica");
+        assert_eq!(describe(&round.on_accepted(NodeId(2))), "pending", "nothing is proposed");
+        assert!(!round.needs_record(reported(2, 7).rank), "it is known");
+        assert!(round.needs_record(reported(2, 8).rank));
+        assert_eq!(describe(&round.on_promise(reported(3, 5))), "compute 7 of 7");
+        assert_eq!(describe(&round.on_promise(reported(2, 9))), "pending", "it is being made");
+        assert_eq!(describe(&round.on_failure(NodeId(2), FULL)), "pending");
     }
 
     #[test]
     fn round_is_unanimous_when_all_versions_match() {
-        let is_unanimous = |second: ReplicaCopy| {
+        let is_unanimous = |second: ReplicaRecord| {
             let mut round = preparing();
             round.on_promise(reported(1, 5));
             round.on_promise(second);
@@ -454,60 +454,64 @@ mod tests {
         assert!(is_unanimous(reported(2, 5)));
         assert!(!is_unanimous(reported(2, 6)));
         assert!(!is_unanimous(reported(2, 4)));
-        assert!(!is_unanimous(ReplicaCopy { is_in_order: false, ..reported(2, 5) }));
+        assert!(!is_unanimous(ReplicaRecord { is_in_order: false, ..reported(2, 5) }));
     }
 
     #[test]
     fn round_ends_when_a_majority_accepts() {
         let mut round = accepting();
-        assert_eq!(says(&round.on_accepted(NodeId(1))), "pending");
-        assert_eq!(says(&round.on_accepted(NodeId(1))), "pending", "once");
-        assert_eq!(says(&round.on_accepted(NodeId(9))), "pending", "not a replica");
-        assert_eq!(says(&round.on_promise(reported(2, 5))), "pending", "an answer of before");
-        assert_eq!(says(&round.on_accepted(NodeId(3))), "done");
-        assert_eq!(says(&round.on_accepted(NodeId(2))), "pending", "it has ended");
+        assert_eq!(describe(&round.on_accepted(NodeId(1))), "pending");
+        assert_eq!(describe(&round.on_accepted(NodeId(1))), "pending", "once");
+        assert_eq!(describe(&round.on_accepted(NodeId(9))), "pending", "not a replica");
+        assert_eq!(describe(&round.on_promise(reported(2, 5))), "pending", "an answer of before");
+        assert_eq!(describe(&round.on_accepted(NodeId(3))), "done");
+        assert_eq!(describe(&round.on_accepted(NodeId(2))), "pending", "it has ended");
     }
 
     #[test]
     fn round_retries_only_when_preempted() {
         let mut preempted = preparing();
-        assert_eq!(says(&preempted.on_failure(NodeId(1), Status::Preempted)), "pending");
-        assert_eq!(says(&preempted.on_failure(NodeId(2), Status::Preempted)), "preempted");
-        assert_eq!(says(&preempted.on_failure(NodeId(3), FULL)), "pending", "until it is");
+        assert_eq!(describe(&preempted.on_failure(NodeId(1), Status::Preempted)), "pending");
+        assert_eq!(describe(&preempted.on_failure(NodeId(2), Status::Preempted)), "preempted");
+        assert_eq!(describe(&preempted.on_failure(NodeId(3), FULL)), "pending", "until it is");
 
         let mut refused = preparing();
-        assert_eq!(says(&refused.on_failure(NodeId(1), Status::Lost)), "pending");
+        assert_eq!(describe(&refused.on_failure(NodeId(1), Status::Lost)), "pending");
         let full = "failed: the disk of the replicas is full";
-        assert_eq!(says(&refused.on_failure(NodeId(2), FULL)), full);
+        assert_eq!(describe(&refused.on_failure(NodeId(2), FULL)), full);
 
         let mut lost = preparing();
         lost.on_failure(NodeId(1), Status::Lost);
         let too_few = "failed: 1 replicas can be reached and 2 are needed";
-        assert_eq!(says(&lost.on_failure(NodeId(2), Status::Lost)), too_few);
+        assert_eq!(describe(&lost.on_failure(NodeId(2), Status::Lost)), too_few);
 
         // The replica that has not replied and the one that preempted the round could still form a
         // majority, so the round is retried.
         let mut mixed = preparing();
         mixed.on_failure(NodeId(1), FULL);
-        assert_eq!(says(&mixed.on_failure(NodeId(2), Status::Preempted)), "preempted");
+        assert_eq!(describe(&mixed.on_failure(NodeId(2), Status::Preempted)), "preempted");
         let mut gone = preparing();
         gone.on_failure(NodeId(1), Status::Preempted);
         gone.on_failure(NodeId(2), Status::Lost);
-        assert_eq!(says(&gone.on_failure(NodeId(3), FULL)), "pending", "it was decided before");
+        assert_eq!(describe(&gone.on_failure(NodeId(3), FULL)), "pending", "it was decided before");
     }
 
     /// An attempt is not abandoned while a replica may still accept it.
     #[test]
     fn round_waits_for_replicas_that_may_accept() {
         let mut round = accepting();
-        assert_eq!(says(&round.on_failure(NodeId(1), Status::Preempted)), "pending");
-        assert_eq!(says(&round.on_failure(NodeId(2), Status::Preempted)), "pending", "the third");
-        assert_eq!(says(&round.on_failure(NodeId(3), Status::Preempted)), "preempted");
+        assert_eq!(describe(&round.on_failure(NodeId(1), Status::Preempted)), "pending");
+        assert_eq!(
+            describe(&round.on_failure(NodeId(2), Status::Preempted)),
+            "pending",
+            "the third"
+        );
+        assert_eq!(describe(&round.on_failure(NodeId(3), Status::Preempted)), "preempted");
         assert!(!round.may_be_applied(), "no replica has accepted it");
         // No replica accepted, so the next attempt is computed from whichever record it finds.
-        round.prepare(asked(), version(200));
+        round.prepare(sent_targets(), version(200));
         round.on_promise(reported(1, 9));
-        assert_eq!(says(&round.on_promise(reported(2, 9))), "compute 9 of 9");
+        assert_eq!(describe(&round.on_promise(reported(2, 9))), "compute 9 of 9");
     }
 
     /// A value that a replica may have accepted is proposed again unless another write intervened.
@@ -521,12 +525,12 @@ mod tests {
                 assert!(round.may_be_applied(), "all were asked");
                 round.on_failure(NodeId(1), Status::Preempted);
                 round.on_failure(NodeId(2), Status::Preempted);
-                assert_eq!(says(&round.on_failure(NodeId(3), status)), "preempted");
+                assert_eq!(describe(&round.on_failure(NodeId(3), status)), "preempted");
                 assert!(round.may_be_applied(), "the third {status:?}");
-                round.prepare(asked(), version(200));
+                round.prepare(sent_targets(), version(200));
                 assert!(round.may_be_applied(), "a try before has left something");
                 round.on_promise(reported(1, 5));
-                assert_eq!(says(&round.on_promise(reported(2, found))), then, "{status:?}");
+                assert_eq!(describe(&round.on_promise(reported(2, found))), then, "{status:?}");
             }
         }
     }
@@ -537,15 +541,15 @@ mod tests {
         let mut early = preparing();
         early.abort_attempt();
         assert!(!early.may_be_applied());
-        assert_eq!(says(&early.on_promise(reported(1, 5))), "pending");
-        assert_eq!(early.phase, Phase::Pausing);
+        assert_eq!(describe(&early.on_promise(reported(1, 5))), "pending");
+        assert_eq!(early.phase, Phase::Backoff);
 
         let mut late = accepting();
         late.abort_attempt();
         assert!(late.may_be_applied());
-        late.prepare(asked(), version(200));
+        late.prepare(sent_targets(), version(200));
         late.on_promise(reported(1, 5));
-        assert_eq!(says(&late.on_promise(reported(2, 5))), "adopt new");
+        assert_eq!(describe(&late.on_promise(reported(2, 5))), "adopt new");
     }
 
     /// Each phase of each attempt has a distinct number.
@@ -555,12 +559,12 @@ mod tests {
         let mut numbers = vec![round.attempt];
         round.on_promise(reported(1, 5));
         round.on_promise(reported(2, 5));
-        round.accept(asked(), archive(b"new", 100));
+        round.accept(sent_targets(), archive(b"new", 100));
         numbers.push(round.attempt);
         round.abort_attempt();
-        round.prepare(asked(), version(200));
+        round.prepare(sent_targets(), version(200));
         numbers.push(round.attempt);
-        assert_eq!((numbers, round.tries), (vec![1, 2, 3], 2));
+        assert_eq!((numbers, round.attempt_count), (vec![1, 2, 3], 2));
         assert!(round.proposed.is_none(), "a new try has proposed nothing");
     }
 }

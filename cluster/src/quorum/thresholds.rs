@@ -59,15 +59,15 @@ impl Quorums {
         self,
         set: &ReplicaSet,
         copies_min: usize,
-        is_heard: impl Fn(NodeId) -> bool,
+        is_reachable: impl Fn(NodeId) -> bool,
     ) -> bool {
         let is_met = |nodes: &mut dyn Iterator<Item = NodeId>| {
-            let (mut len, mut heard) = (0, 0);
+            let (mut len, mut reachable_count) = (0, 0);
             for node in nodes {
                 len += 1;
-                heard += usize::from(is_heard(node));
+                reachable_count += usize::from(is_reachable(node));
             }
-            heard >= self.to_write(len, copies_min).max(self.to_read(len))
+            reachable_count >= self.to_write(len, copies_min).max(self.to_read(len))
         };
         is_met(&mut set.present().iter().copied()) && (!set.is_moving() || is_met(&mut set.next()))
     }
@@ -81,7 +81,7 @@ impl Quorum {
 
     /// Returns the quorum for a write or a consensus round.
     pub(super) fn to_write(level: Level, set: &ReplicaSet, rule: Rule) -> Self {
-        Self::in_both(set, |len| match level {
+        Self::joint(set, |len| match level {
             Level::One => 1,
             Level::Quorum => rule.quorums.to_write(len, rule.copies_min),
             Level::Count(number) => usize::from(number),
@@ -95,13 +95,13 @@ impl Quorum {
     pub(super) fn to_read(level: Level, set: &ReplicaSet, rule: Rule) -> Self {
         match level {
             Level::One => Self::of(1),
-            Level::Quorum => Self::in_both(set, |len| rule.quorums.to_read(len)),
-            Level::All => Self::in_both(set, |len| len),
+            Level::Quorum => Self::joint(set, |len| rule.quorums.to_read(len)),
+            Level::All => Self::joint(set, |len| len),
             Level::Count(_) | Level::Linearizable => Self::to_write(level, set, rule),
         }
     }
 
-    fn in_both(set: &ReplicaSet, needed: impl Fn(usize) -> usize) -> Self {
+    fn joint(set: &ReplicaSet, needed: impl Fn(usize) -> usize) -> Self {
         let present = needed(set.present().len());
         let next = if set.is_moving() { needed(set.next().count()) } else { 0 };
         assert!(present > 0, "a quorum has a replica");
@@ -138,14 +138,14 @@ mod tests {
     /// A cluster that is still growing acknowledges no write with fewer replicas than the minimum.
     #[test]
     fn growing_cluster_enforces_write_minimum() {
-        let young = set(&[1], &[1]);
+        let single = set(&[1], &[1]);
         for level in [Level::Quorum, Level::All, Level::Linearizable] {
-            assert_eq!(Quorum::to_write(level, &young, RULE), Quorum::of(2), "{level:?}");
+            assert_eq!(Quorum::to_write(level, &single, RULE), Quorum::of(2), "{level:?}");
         }
-        assert_eq!(Quorum::to_write(Level::One, &young, RULE), Quorum::of(1));
-        assert_eq!(Quorum::to_read(Level::Quorum, &young, RULE), Quorum::of(1));
+        assert_eq!(Quorum::to_write(Level::One, &single, RULE), Quorum::of(1));
+        assert_eq!(Quorum::to_read(Level::Quorum, &single, RULE), Quorum::of(1));
         let alone = Rule { copies_min: 1, ..RULE };
-        assert_eq!(Quorum::to_write(Level::Quorum, &young, alone), Quorum::of(1));
+        assert_eq!(Quorum::to_write(Level::Quorum, &single, alone), Quorum::of(1));
     }
 
     /// Read and write quorums intersect for every set size.
@@ -170,7 +170,9 @@ mod tests {
     #[test]
     fn moving_slot_is_served_by_both_sets() {
         let moving = set(&[1, 2, 3], &[4, 2, 3]);
-        let is_served = |heard: &[u16]| MAJORITIES.are_met(&moving, 2, |it| heard.contains(&it.0));
+        let is_served = |reachable_count: &[u16]| {
+            MAJORITIES.are_met(&moving, 2, |it| reachable_count.contains(&it.0))
+        };
         assert!(is_served(&[2, 3]) && is_served(&[1, 2, 4]));
         assert!(!is_served(&[1, 2]) && !is_served(&[2, 4]) && !is_served(&[1, 4]));
     }

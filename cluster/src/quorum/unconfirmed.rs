@@ -22,7 +22,7 @@ struct Copy {
     request: RequestId,
     /// Sequence number of the write in the sync log.
     sequence: u64,
-    until: Instant,
+    deadline: Instant,
 }
 
 /// The unconfirmed writes of each peer, sorted by request ID. They are mostly added and removed in
@@ -41,15 +41,17 @@ impl Unconfirmed {
         peer: NodeId,
         request: RequestId,
         sequence: u64,
-        until: Instant,
+        deadline: Instant,
     ) -> Option<u64> {
         let pending = self.peers.entry(peer).or_default();
-        let place = match pending.back() {
-            Some(last) if last.request >= request => place_of(pending, request),
+        let position = match pending.back() {
+            Some(last) if last.request >= request => position_of(pending, request),
             _ => Err(pending.len()),
         };
-        pending
-            .insert(place.expect_err("a write is settled once"), Copy { request, sequence, until });
+        pending.insert(
+            position.expect_err("a write is settled once"),
+            Copy { request, sequence, deadline },
+        );
         if pending.len() <= COUNT_MAX {
             return None;
         }
@@ -62,28 +64,28 @@ impl Unconfirmed {
     pub(super) fn take(&mut self, peer: NodeId, request: RequestId) -> Option<u64> {
         let pending = self.peers.get_mut(&peer)?;
         let is_first = pending.front()?.request == request;
-        let place = if is_first { 0 } else { place_of(pending, request).ok()? };
-        Some(pending.remove(place)?.sequence)
+        let position = if is_first { 0 } else { position_of(pending, request).ok()? };
+        Some(pending.remove(position)?.sequence)
     }
 
     /// Drops the entries of a lost peer. Returns the first write that it may have missed.
     pub(super) fn on_lost(&mut self, peer: NodeId) -> Option<u64> {
         let pending = self.peers.remove(&peer)?;
-        pending.iter().map(|copy| copy.sequence).min()
+        pending.iter().map(|write| write.sequence).min()
     }
 
     /// Removes one entry whose deadline has passed. Request IDs are assigned in start order, so the
     /// first entries have approximately the earliest deadlines.
-    pub(super) fn pop_late(&mut self, now: Instant) -> Option<(NodeId, u64)> {
+    pub(super) fn pop_expired(&mut self, now: Instant) -> Option<(NodeId, u64)> {
         self.peers.iter_mut().find_map(|(peer, pending)| {
-            pending.front().filter(|first| first.until <= now)?;
+            pending.front().filter(|first| first.deadline <= now)?;
             Some((*peer, pending.pop_front()?.sequence))
         })
     }
 
     /// Returns the earliest deadline.
     pub(super) fn due_at(&self) -> Option<Instant> {
-        self.peers.values().filter_map(VecDeque::front).map(|copy| copy.until).min()
+        self.peers.values().filter_map(VecDeque::front).map(|write| write.deadline).min()
     }
 
     /// Returns the number of unconfirmed writes.
@@ -93,8 +95,8 @@ impl Unconfirmed {
     }
 }
 
-fn place_of(pending: &VecDeque<Copy>, request: RequestId) -> Result<usize, usize> {
-    pending.binary_search_by_key(&request, |copy| copy.request)
+fn position_of(pending: &VecDeque<Copy>, request: RequestId) -> Result<usize, usize> {
+    pending.binary_search_by_key(&request, |write| write.request)
 }
 
 #[cfg(test)]
@@ -119,8 +121,8 @@ mod tests {
         assert_eq!(unconfirmed.due_at(), Some(at(1)));
         assert_eq!(unconfirmed.take(PEER, 1), Some(11));
         assert_eq!(unconfirmed.take(PEER, 1), None, "once");
-        assert_eq!(unconfirmed.pop_late(at(1)), None);
-        assert_eq!(unconfirmed.pop_late(at(2)), Some((PEER, 12)));
+        assert_eq!(unconfirmed.pop_expired(at(1)), None);
+        assert_eq!(unconfirmed.pop_expired(at(2)), Some((PEER, 12)));
         assert_eq!(unconfirmed.on_lost(NodeId(3)), None);
         assert_eq!(unconfirmed.on_lost(PEER), Some(13));
         assert_eq!(unconfirmed.take(PEER, 3), None, "it was abandoned");
@@ -158,11 +160,11 @@ mod tests {
         }
         assert_eq!(unconfirmed.count(), 3);
         assert_eq!(unconfirmed.due_at(), Some(at(5)));
-        assert_eq!(unconfirmed.pop_late(at(4)), None);
+        assert_eq!(unconfirmed.pop_expired(at(4)), None);
         assert_eq!(unconfirmed.on_lost(NodeId(3)), Some(29), "whichever request that was");
         assert_eq!(unconfirmed.due_at(), Some(at(7)));
-        assert_eq!(unconfirmed.pop_late(at(8)), Some((NodeId(2), 30)));
-        assert_eq!(unconfirmed.pop_late(at(99)), None);
+        assert_eq!(unconfirmed.pop_expired(at(8)), Some((NodeId(2), 30)));
+        assert_eq!(unconfirmed.pop_expired(at(99)), None);
         assert_eq!(unconfirmed.count(), 0);
     }
 }

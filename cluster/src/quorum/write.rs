@@ -60,7 +60,7 @@ pub(super) struct QuorumWrite {
     pub(super) is_blocked: bool,
     replaced: bool,
     /// True if an earlier attempt may have been stored on some replica.
-    is_tainted: bool,
+    may_be_stored: bool,
     is_decided: bool,
 }
 
@@ -83,13 +83,13 @@ impl QuorumWrite {
             first_replies: Vec::new(),
             is_blocked: false,
             replaced: false,
-            is_tainted: false,
+            may_be_stored: false,
             is_decided: false,
         }
     }
 
     /// Handles a replica's reply, or records that none will arrive.
-    pub(super) fn on_answer(
+    pub(super) fn on_reply(
         &mut self,
         from: NodeId,
         status: Status,
@@ -102,21 +102,21 @@ impl QuorumWrite {
 
     /// Handles a replica that has discarded this attempt for a record of version `newer`.
     pub(super) fn on_superseded(&mut self, from: NodeId, newer: Version) -> WriteProgress {
-        let is_concurrent = self.note_reply(from, newer) <= self.version && !newer.is_ballot();
-        self.on_answer(from, if is_concurrent { Status::Yes } else { Status::Superseded }, false)
+        let is_concurrent = self.record_reply(from, newer) <= self.version && !newer.is_ballot();
+        self.on_reply(from, if is_concurrent { Status::Yes } else { Status::Superseded }, false)
     }
 
     /// Handles a late reply to an earlier attempt, which still shows what the replica held after
     /// the write started.
     pub(super) fn on_earlier_reply(&mut self, attempt: u8, from: NodeId, newer: Version) {
         if self.attempt.wrapping_sub(attempt) <= self.earlier_count {
-            self.note_reply(from, newer);
+            self.record_reply(from, newer);
         }
     }
 
     /// Records `newer` if this is the replica's first reply, and returns the version of its first
     /// reply.
-    fn note_reply(&mut self, from: NodeId, newer: Version) -> Version {
+    fn record_reply(&mut self, from: NodeId, newer: Version) -> Version {
         let first = self.first_replies.iter().find(|(node, _)| *node == from).map(|it| it.1);
         first.unwrap_or_else(|| {
             self.first_replies.push((from, newer));
@@ -146,15 +146,15 @@ impl QuorumWrite {
         {
             return WriteProgress::Preempted;
         }
-        let has_no_copy = !self.is_tainted
+        let is_stored_nowhere = !self.may_be_stored
             && self.targets.count(|it| matches!(it, Status::Yes | Status::Lost)) == 0;
-        if has_no_copy && self.targets.may_be_applied() {
+        if is_stored_nowhere && self.targets.may_be_applied() {
             // The last reply decides between "not applied" and "unknown".
             return WriteProgress::Pending;
         }
         let too_few = Why::TooFew { reachable, needed };
-        let why = self.targets.refusal().map_or(too_few, Why::Refused);
-        self.decide(self.failed(why))
+        let error = self.targets.refusal().map_or(too_few, Why::Refused);
+        self.decide(self.failed(error))
     }
 
     /// Returns true if the replicas that have replied would form a quorum for a higher version.
@@ -171,11 +171,11 @@ impl QuorumWrite {
         self.decide(self.failed(self.targets.timed_out(self.quorum)))
     }
 
-    fn failed(&self, why: Why) -> Outcome {
-        if self.is_tainted || self.targets.may_be_applied() {
-            Outcome::Unknown(why)
+    fn failed(&self, error: Why) -> Outcome {
+        if self.may_be_stored || self.targets.may_be_applied() {
+            Outcome::Unknown(error)
         } else {
-            Outcome::NotApplied(why)
+            Outcome::NotApplied(error)
         }
     }
 
@@ -187,12 +187,12 @@ impl QuorumWrite {
 
     /// Retargets the write to the current replicas of its key. If the set has changed, it is resent
     /// to all of them, because a new replica may have replied before it had the older writes.
-    pub(super) fn move_to(&mut self, set: &ReplicaSet) {
+    pub(super) fn retarget(&mut self, set: &ReplicaSet) {
         assert!(!self.is_decided, "a decided write keeps its replicas");
         if set.since() == self.targets.since() {
             return;
         }
-        self.is_tainted |= self.targets.may_be_applied();
+        self.may_be_stored |= self.targets.may_be_applied();
         self.targets = Targets::new(set);
         self.attempt = self.attempt.wrapping_add(1);
         self.earlier_count = 0;
@@ -200,10 +200,10 @@ impl QuorumWrite {
     }
 
     /// Discards the acknowledgement of a replica that has lost its store.
-    pub(super) fn forget(&mut self, node: NodeId) {
+    pub(super) fn discard_reply(&mut self, node: NodeId) {
         if self.targets.status(node) == Some(Status::Yes) {
             self.targets.set(node, Status::Unsent);
-            self.is_tainted = true;
+            self.may_be_stored = true;
         }
     }
 
@@ -221,7 +221,7 @@ impl QuorumWrite {
     pub(super) fn retry(&mut self, version: Version) {
         assert!(version > self.version);
         assert!(!self.is_decided, "a decided write is not retried");
-        self.is_tainted |= self.targets.may_be_applied();
+        self.may_be_stored |= self.targets.may_be_applied();
         self.version = version;
         self.attempt = self.attempt.wrapping_add(1);
         self.earlier_count = (self.earlier_count + 1).min(u8::MAX / 2);
@@ -229,7 +229,7 @@ impl QuorumWrite {
             let (node, status) = &mut self.targets.nodes[at];
             let node = *node;
             if std::mem::replace(status, Status::Unsent) == Status::Yes {
-                self.note_reply(node, Version::ZERO);
+                self.record_reply(node, Version::ZERO);
             }
         }
     }
@@ -251,12 +251,12 @@ mod tests {
             key: Rc::from(&b"k"[..]),
             client: ClientId::default(),
             level: Level::Quorum,
-            until: Instant::ZERO,
+            deadline: Instant::ZERO,
             charge: None,
         };
         let mut targets = Targets::new(&set([1, 2, 3], 1));
         for node in 1..=3 {
-            targets.set(NodeId(node), Status::Asked);
+            targets.set(NodeId(node), Status::Sent);
         }
         let draft = Draft::new(b"k", Some(b"v"), None);
         QuorumWrite::new(common, targets, Quorum::of(needed), draft, Version::ZERO)
@@ -273,66 +273,66 @@ mod tests {
     #[test]
     fn repeated_ack_counts_once() {
         let mut write = write(2);
-        assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), WriteProgress::Pending);
-        assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), WriteProgress::Pending);
-        assert_eq!(write.on_answer(NodeId(3), Status::Yes, false), acknowledged());
-        assert_eq!(write.on_answer(NodeId(2), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_reply(NodeId(1), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_reply(NodeId(1), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_reply(NodeId(3), Status::Yes, false), acknowledged());
+        assert_eq!(write.on_reply(NodeId(2), Status::Yes, false), WriteProgress::Pending);
     }
 
     /// An acknowledgement from a store that was later lost does not count.
     #[test]
     fn acknowledgement_of_a_lost_store_is_void() {
         let mut write = write(2);
-        assert_eq!(write.on_answer(NodeId(1), Status::Yes, false), WriteProgress::Pending);
-        write.forget(NodeId(1));
-        assert_eq!(write.on_answer(NodeId(2), Status::Yes, false), WriteProgress::Pending);
-        assert_eq!(write.on_answer(NodeId(3), Status::Yes, false), acknowledged());
+        assert_eq!(write.on_reply(NodeId(1), Status::Yes, false), WriteProgress::Pending);
+        write.discard_reply(NodeId(1));
+        assert_eq!(write.on_reply(NodeId(2), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_reply(NodeId(3), Status::Yes, false), acknowledged());
     }
 
     #[test]
     fn non_replica_ack_does_not_count() {
         let mut write = write(1);
-        assert_eq!(write.on_answer(NodeId(9), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_reply(NodeId(9), Status::Yes, false), WriteProgress::Pending);
     }
 
     #[test]
     fn write_fails_early_without_a_possible_quorum() {
         let full = Status::No(Reason::DiskFull);
-        let why = Why::Refused(Reason::DiskFull);
+        let error = Why::Refused(Reason::DiskFull);
         let mut refused = write(3);
         refused.targets.set(NodeId(2), full);
         refused.targets.set(NodeId(3), full);
-        let progress = refused.on_answer(NodeId(1), full, false);
-        assert_eq!(progress, WriteProgress::Decided(Outcome::NotApplied(why)));
+        let progress = refused.on_reply(NodeId(1), full, false);
+        assert_eq!(progress, WriteProgress::Decided(Outcome::NotApplied(error)));
 
         for (third, outcome) in
-            [(full, Outcome::NotApplied(why)), (Status::Yes, Outcome::Unknown(why))]
+            [(full, Outcome::NotApplied(error)), (Status::Yes, Outcome::Unknown(error))]
         {
             let mut half = write(2);
-            assert_eq!(half.on_answer(NodeId(1), full, false), WriteProgress::Pending);
+            assert_eq!(half.on_reply(NodeId(1), full, false), WriteProgress::Pending);
             assert_eq!(
-                half.on_answer(NodeId(2), full, false),
+                half.on_reply(NodeId(2), full, false),
                 WriteProgress::Pending,
                 "the third was asked"
             );
-            assert_eq!(half.on_answer(NodeId(3), third, false), WriteProgress::Decided(outcome));
+            assert_eq!(half.on_reply(NodeId(3), third, false), WriteProgress::Decided(outcome));
         }
     }
 
     #[test]
     fn larger_promise_leads_to_another_try() {
         let mut write = write(2);
-        assert_eq!(write.on_answer(NodeId(1), Status::Preempted, false), WriteProgress::Pending);
-        assert_eq!(write.on_answer(NodeId(2), Status::Preempted, false), WriteProgress::Preempted);
+        assert_eq!(write.on_reply(NodeId(1), Status::Preempted, false), WriteProgress::Pending);
+        assert_eq!(write.on_reply(NodeId(2), Status::Preempted, false), WriteProgress::Preempted);
     }
 
     #[test]
     fn outcome_reports_replacement_on_any_replica() {
         for first in [true, false] {
             let mut write = write(2);
-            write.on_answer(NodeId(1), Status::Yes, first);
+            write.on_reply(NodeId(1), Status::Yes, first);
             let replaced = Outcome::Acknowledged { replaced: true, version: Version::ZERO };
-            let progress = write.on_answer(NodeId(2), Status::Yes, !first);
+            let progress = write.on_reply(NodeId(2), Status::Yes, !first);
             assert_eq!(progress, WriteProgress::Decided(replaced));
         }
     }
@@ -341,20 +341,20 @@ mod tests {
     #[test]
     fn pending_and_preempting_replicas_justify_retry() {
         let mut write = write(2);
-        assert_eq!(write.on_answer(NodeId(1), Status::Lost, false), WriteProgress::Pending);
-        assert_eq!(write.on_answer(NodeId(2), Status::Preempted, false), WriteProgress::Preempted);
+        assert_eq!(write.on_reply(NodeId(1), Status::Lost, false), WriteProgress::Pending);
+        assert_eq!(write.on_reply(NodeId(2), Status::Preempted, false), WriteProgress::Preempted);
     }
 
     /// A timeout reports how many replicas replied and whether the write may have been applied.
     #[test]
     fn write_timeout_reports_answers_and_outcome() {
         let mut silent = write(3);
-        silent.on_answer(NodeId(1), Status::Yes, false);
+        silent.on_reply(NodeId(1), Status::Yes, false);
         silent.targets.set(NodeId(2), Status::Unsent);
         let unknown = Outcome::Unknown(Why::TimedOut { answered: 1, needed: 3 });
         assert_eq!(silent.on_timeout(), WriteProgress::Decided(unknown));
         assert_eq!(silent.on_timeout(), WriteProgress::Pending, "it ends once");
-        assert_eq!(silent.on_answer(NodeId(3), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(silent.on_reply(NodeId(3), Status::Yes, false), WriteProgress::Pending);
 
         let mut refused = write(2);
         for node in 1..=3 {
@@ -370,10 +370,10 @@ mod tests {
         let full = Status::No(Reason::DiskFull);
         for (third, is_unknown) in [(Status::Yes, true), (Status::Lost, true), (full, false)] {
             let mut write = write(2);
-            write.on_answer(NodeId(3), third, false);
-            write.on_answer(NodeId(1), Status::Preempted, false);
+            write.on_reply(NodeId(3), third, false);
+            write.on_reply(NodeId(1), Status::Preempted, false);
             assert_eq!(
-                write.on_answer(NodeId(2), Status::Preempted, false),
+                write.on_reply(NodeId(2), Status::Preempted, false),
                 WriteProgress::Preempted
             );
             // Later attempts that store nothing do not change the outcome.
@@ -383,10 +383,11 @@ mod tests {
                 assert_eq!(write.attempt, u8::try_from(number).unwrap());
                 assert!(write.targets.nodes.iter().all(|it| it.1 == Status::Unsent));
             }
-            let why = Why::Refused(Reason::DiskFull);
-            let ended = if is_unknown { Outcome::Unknown(why) } else { Outcome::NotApplied(why) };
-            let progress = write.on_answer(NodeId(1), full, false);
-            assert_eq!(progress, WriteProgress::Decided(ended), "{third:?}");
+            let error = Why::Refused(Reason::DiskFull);
+            let expected =
+                if is_unknown { Outcome::Unknown(error) } else { Outcome::NotApplied(error) };
+            let progress = write.on_reply(NodeId(1), full, false);
+            assert_eq!(progress, WriteProgress::Decided(expected), "{third:?}");
         }
     }
 
@@ -394,19 +395,20 @@ mod tests {
     #[test]
     fn write_on_former_replica_makes_outcome_unknown() {
         let full = Status::No(Reason::DiskFull);
-        let why = Why::Refused(Reason::DiskFull);
-        for (left, is_unknown) in [(Status::Asked, true), (Status::Lost, true), (full, false)] {
+        let error = Why::Refused(Reason::DiskFull);
+        for (left, is_unknown) in [(Status::Sent, true), (Status::Lost, true), (full, false)] {
             let mut write = write(2);
             write.targets.set(NodeId(1), full);
             write.targets.set(NodeId(2), full);
             write.targets.set(NodeId(3), left);
-            write.move_to(&set([1, 2, 4], 2));
+            write.retarget(&set([1, 2, 4], 2));
             assert_eq!(write.targets.status(NodeId(3)), None);
-            write.move_to(&set([1, 2, 5], 3));
+            write.retarget(&set([1, 2, 5], 3));
             write.targets.set(NodeId(1), full);
-            let ended = if is_unknown { Outcome::Unknown(why) } else { Outcome::NotApplied(why) };
-            let progress = write.on_answer(NodeId(2), full, false);
-            assert_eq!(progress, WriteProgress::Decided(ended), "{left:?}");
+            let expected =
+                if is_unknown { Outcome::Unknown(error) } else { Outcome::NotApplied(error) };
+            let progress = write.on_reply(NodeId(2), full, false);
+            assert_eq!(progress, WriteProgress::Decided(expected), "{left:?}");
         }
     }
 }

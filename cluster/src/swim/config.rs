@@ -114,19 +114,19 @@ impl Config {
 
     /// Returns the number of confirmations that a suspicion expects, or 0 if too few members exist
     /// to provide them.
-    pub(super) const fn confirmations_wanted(&self, live_count: usize) -> usize {
-        let enough = live_count >= self.suspicion_confirmations + 2;
-        if self.is_lifeguard && enough { self.suspicion_confirmations } else { 0 }
+    pub(super) const fn confirmations_expected(&self, live_count: usize) -> usize {
+        let has_enough = live_count >= self.suspicion_confirmations + 2;
+        if self.is_lifeguard && has_enough { self.suspicion_confirmations } else { 0 }
     }
 
-    /// Returns the timeout of a suspicion with `confirmed` of `wanted` confirmations.
-    pub(super) fn suspicion(&self, min: Duration, confirmed: usize, wanted: usize) -> Duration {
-        assert!(wanted < LOG2_MILLI.len());
-        if wanted == 0 {
+    /// Returns the timeout of a suspicion with `confirmed` of `expected` confirmations.
+    pub(super) fn suspicion(&self, min: Duration, confirmed: usize, expected: usize) -> Duration {
+        assert!(expected < LOG2_MILLI.len());
+        if expected == 0 {
             return min;
         }
         let max = min * self.suspicion_max_factor;
-        let share = LOG2_MILLI[confirmed.min(wanted)] * 1_000 / LOG2_MILLI[wanted];
+        let share = LOG2_MILLI[confirmed.min(expected)] * 1_000 / LOG2_MILLI[expected];
         (max - (max - min) * share / 1_000).max(min)
     }
 
@@ -187,9 +187,9 @@ mod tests {
     #[test]
     fn small_cluster_waits_for_no_confirmations() {
         let config = Config::lan();
-        assert_eq!(config.confirmations_wanted(3), 0);
-        assert_eq!(config.confirmations_wanted(5), 3);
-        assert_eq!(Config { is_lifeguard: false, ..config }.confirmations_wanted(100), 0);
+        assert_eq!(config.confirmations_expected(3), 0);
+        assert_eq!(config.confirmations_expected(5), 3);
+        assert_eq!(Config { is_lifeguard: false, ..config }.confirmations_expected(100), 0);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 //! While this node knows no other live member, or fewer than a majority of the cluster, it keeps
 //! retrying the seeds, so nodes can start in any order. Afterwards it still periodically tries the
 //! seeds that are not live members, which reconnects partitions that have forgotten each other. At
-//! most [`SEEDS_AT_ONCE`] are tried at a time, so with `s` such seeds each waits
+//! most [`SEEDS_PER_ATTEMPT`] are tried at a time, so with `s` such seeds each waits
 //! `s / SEEDS_AT_ONCE` times [`Config::seed_recheck_interval`] on average.
 //!
 //! Every packet carries a digest of the sender's live members: their count and the sum of their
@@ -26,14 +26,14 @@ const SEEDS_MAX: usize = 1_000;
 /// Maximum difference in live member count that is left to gossip to resolve.
 const LIVE_COUNT_DIFFERENCE_MAX: u32 = 8;
 /// Number of seeds tried per attempt.
-const SEEDS_AT_ONCE: usize = 8;
+const SEEDS_PER_ATTEMPT: usize = 8;
 
 /// Timers for seed attempts, full state exchanges and probes of dead members.
 #[derive(Debug)]
 pub(super) struct Contact {
     seeds: Vec<SocketAddr>,
     seed_at: Instant,
-    seed_wait: Duration,
+    seed_backoff: Duration,
     was_alone: bool,
     needed_contact: bool,
     /// Number of members in the topology; 0 without one.
@@ -50,7 +50,7 @@ impl Contact {
         Self {
             seeds: Vec::new(),
             seed_at: now,
-            seed_wait: config.seed_retry_min,
+            seed_backoff: config.seed_retry_min,
             was_alone: true,
             needed_contact: true,
             member_count: 0,
@@ -78,7 +78,7 @@ impl Swim {
         let own = self.own.address;
         self.contact.seeds = seeds.iter().copied().filter(|it| *it != own).collect();
         self.contact.seeds.truncate(SEEDS_MAX);
-        self.contact.seed_wait = self.config.seed_retry_min;
+        self.contact.seed_backoff = self.config.seed_retry_min;
         self.contact.seed_at = self.now;
         self.try_seeds();
     }
@@ -120,14 +120,14 @@ impl Swim {
 
     /// Compares the sender's live set with the local one and schedules an earlier exchange if they
     /// differ.
-    pub(super) fn compare_live_digest(&mut self, theirs: LiveDigest) {
+    pub(super) fn compare_live_digest(&mut self, remote: LiveDigest) {
         let own = self.roster.live_digest().with(self.own.id);
-        if theirs == own {
+        if remote == own {
             self.contact.differs_since = None;
             return;
         }
         let since = *self.contact.differs_since.get_or_insert(self.now);
-        let at = if theirs.count.abs_diff(own.count) > LIVE_COUNT_DIFFERENCE_MAX {
+        let at = if remote.count.abs_diff(own.count) > LIVE_COUNT_DIFFERENCE_MAX {
             self.contact.exchanged_at + self.config.probe_interval * 2
         } else {
             since + self.config.exchange_interval / 2
@@ -140,8 +140,8 @@ impl Swim {
         let needs_contact = self.needs_contact();
         if needs_contact && !self.contact.needed_contact {
             // Most other members are unreachable, so reset the seed backoff.
-            self.contact.seed_wait = self.config.seed_retry_min;
-            self.contact.seed_at = self.contact.seed_at.min(self.now + self.contact.seed_wait);
+            self.contact.seed_backoff = self.config.seed_retry_min;
+            self.contact.seed_at = self.contact.seed_at.min(self.now + self.contact.seed_backoff);
         }
         if !is_alone && self.contact.was_alone {
             // The member that disseminated this node's address has just exchanged lists with it.
@@ -156,17 +156,17 @@ impl Swim {
             return;
         }
         let wait = if self.needs_contact() {
-            let next = (self.contact.seed_wait * 2).min(self.config.seed_retry_max);
-            std::mem::replace(&mut self.contact.seed_wait, next)
+            let next = (self.contact.seed_backoff * 2).min(self.config.seed_retry_max);
+            std::mem::replace(&mut self.contact.seed_backoff, next)
         } else {
             self.config.seed_recheck_interval
         };
         self.contact.seed_at = self.now + wait / 2 + fraction(wait, &mut self.rng);
         let is_known = |seed: &SocketAddr| self.roster.live().any(|it| it.address == *seed);
-        let strange = self.contact.seeds.iter().copied().filter(|it| !is_known(it));
-        let mut strange: Vec<SocketAddr> = strange.collect();
-        self.rng.shuffle(&mut strange);
-        for to in strange.into_iter().take(SEEDS_AT_ONCE) {
+        let unknown = self.contact.seeds.iter().copied().filter(|it| !is_known(it));
+        let mut unknown: Vec<SocketAddr> = unknown.collect();
+        self.rng.shuffle(&mut unknown);
+        for to in unknown.into_iter().take(SEEDS_PER_ATTEMPT) {
             self.send_exchange(to, Body::ExchangeRequest, &[]);
         }
     }

@@ -15,13 +15,13 @@ use super::member::Claim;
 use crate::model::MemberId;
 
 /// The number of times an update has been sent, and its insertion number.
-type Place = (u32, Reverse<u64>);
+type Priority = (u32, Reverse<u64>);
 
 /// The queued updates, indexed by member and by priority.
 #[derive(Debug, Default)]
 pub(super) struct GossipQueue {
-    claims: BTreeMap<MemberId, (Place, Claim)>,
-    order: BTreeSet<(Place, MemberId)>,
+    claims: BTreeMap<MemberId, (Priority, Claim)>,
+    order: BTreeSet<(Priority, MemberId)>,
     added_count: u64,
 }
 
@@ -36,16 +36,16 @@ impl GossipQueue {
         let id = claim.member.id;
         self.remove(id);
         self.added_count += 1;
-        let place = (0, Reverse(self.added_count));
-        self.claims.insert(id, (place, claim));
-        let is_new = self.order.insert((place, id));
+        let priority = (0, Reverse(self.added_count));
+        self.claims.insert(id, (priority, claim));
+        let is_new = self.order.insert((priority, id));
         assert!(is_new, "the queue position is unused");
     }
 
     pub(super) fn remove(&mut self, id: MemberId) {
-        if let Some((place, _)) = self.claims.remove(&id) {
-            let was_there = self.order.remove(&(place, id));
-            assert!(was_there, "both indexes of updates agree");
+        if let Some((priority, _)) = self.claims.remove(&id) {
+            let was_present = self.order.remove(&(priority, id));
+            assert!(was_present, "both indexes of updates agree");
         }
     }
 
@@ -57,24 +57,24 @@ impl GossipQueue {
     /// Passes updates to `take` until it returns false, and counts the accepted ones as sent.
     pub(super) fn take(&mut self, sent_max: u32, mut take: impl FnMut(&Claim) -> bool) {
         assert!(sent_max > 0);
-        let mut taken = Vec::new();
-        for &(place, id) in &self.order {
+        let mut selected = Vec::new();
+        for &(priority, id) in &self.order {
             let (_, claim) = self.claims.get(&id).expect("a queued update has a claim");
             if !take(claim) {
                 break;
             }
-            taken.push((place, id));
+            selected.push((priority, id));
         }
-        for (place, id) in taken {
-            self.order.remove(&(place, id));
-            let sent_count = place.0 + 1;
+        for (priority, id) in selected {
+            self.order.remove(&(priority, id));
+            let sent_count = priority.0 + 1;
             if sent_count >= sent_max {
                 self.claims.remove(&id);
                 continue;
             }
-            let place = (sent_count, place.1);
-            self.claims.get_mut(&id).expect("a queued update has a claim").0 = place;
-            self.order.insert((place, id));
+            let priority = (sent_count, priority.1);
+            self.claims.get_mut(&id).expect("a queued update has a claim").0 = priority;
+            self.order.insert((priority, id));
         }
     }
 }
@@ -90,7 +90,7 @@ mod tests {
         Claim::plain(member)
     }
 
-    fn taken(dissemination: &mut GossipQueue, count: usize) -> Vec<u64> {
+    fn selected(dissemination: &mut GossipQueue, count: usize) -> Vec<u64> {
         let mut ids = Vec::new();
         dissemination.take(2, |it| {
             let fits = ids.len() < count;
@@ -108,9 +108,9 @@ mod tests {
         for id in 1..=3 {
             dissemination.add(claim(id, 0));
         }
-        assert_eq!(taken(&mut dissemination, 2), [3, 2]);
-        assert_eq!(taken(&mut dissemination, 2), [1, 3]);
-        assert_eq!(taken(&mut dissemination, 9), [2, 1]);
+        assert_eq!(selected(&mut dissemination, 2), [3, 2]);
+        assert_eq!(selected(&mut dissemination, 2), [1, 3]);
+        assert_eq!(selected(&mut dissemination, 9), [2, 1]);
         assert_eq!(dissemination.len(), 0);
     }
 
@@ -118,11 +118,11 @@ mod tests {
     fn newer_update_resets_transmit_count() {
         let mut dissemination = GossipQueue::default();
         dissemination.add(claim(1, 0));
-        assert_eq!(taken(&mut dissemination, 9), [1]);
+        assert_eq!(selected(&mut dissemination, 9), [1]);
         dissemination.add(claim(1, 1));
         assert_eq!(dissemination.len(), 1);
-        assert_eq!(taken(&mut dissemination, 9), [1]);
-        assert_eq!(taken(&mut dissemination, 9), [1]);
+        assert_eq!(selected(&mut dissemination, 9), [1]);
+        assert_eq!(selected(&mut dissemination, 9), [1]);
         assert_eq!(dissemination.len(), 0);
     }
 }

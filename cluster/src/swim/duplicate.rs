@@ -23,15 +23,15 @@ use super::{Swim, SwimOutput};
 use crate::time::Instant;
 
 /// Number of unanswered pings after which the other process is considered gone.
-const TRIES_MAX: u32 = 5;
+const PING_COUNT_MAX: u32 = 5;
 
 /// A current or recent liveness check of the other process.
 #[derive(Debug)]
 pub(super) struct Check {
     other: Member,
     nonce: u64,
-    try_count: u32,
-    is_answered: bool,
+    ping_count: u32,
+    is_acked: bool,
     next_at: Instant,
 }
 
@@ -56,15 +56,14 @@ impl Swim {
             let nonce = self.rng.u64(..);
             let other = *other;
             let next_at = self.now;
-            self.duplicate =
-                Some(Check { other, nonce, try_count: 0, is_answered: false, next_at });
+            self.duplicate = Some(Check { other, nonce, ping_count: 0, is_acked: false, next_at });
             self.run_duplicate_check();
         }
     }
 
     /// Like [`Swim::check_duplicate`], for a process of which only the address is known.
     pub(super) fn suspect_duplicate(&mut self, address: SocketAddr) {
-        if address != self.own.address && self.me.state == State::Alive {
+        if address != self.own.address && self.local_member.state == State::Alive {
             let (id, state) = (self.own.id, State::Alive);
             // Run 0 is below every real run, so this node never has to supersede it.
             self.check_duplicate(&Member { id, address, state, incarnation: 0, run: 0 });
@@ -75,13 +74,13 @@ impl Swim {
         let Some(check) = self.duplicate.as_mut().filter(|it| it.next_at <= self.now) else {
             return;
         };
-        if check.is_answered || check.try_count > TRIES_MAX {
+        if check.is_acked || check.ping_count > PING_COUNT_MAX {
             // The check is complete. Later claims may start another.
             self.duplicate = None;
             return;
         }
-        check.try_count += 1;
-        if check.try_count <= TRIES_MAX {
+        check.ping_count += 1;
+        if check.ping_count <= PING_COUNT_MAX {
             check.next_at = self.now + self.config.probe_timeout;
             let (to, nonce) = (check.other.address, check.nonce);
             self.send(to, Body::Ping { target: self.own.id, nonce }, &[]);
@@ -89,7 +88,7 @@ impl Swim {
         }
         let other = check.other;
         check.next_at = self.now + self.config.seed_retry_max;
-        if other.rank().process > self.me.rank().process {
+        if other.rank().process > self.local_member.rank().process {
             self.refute(&other);
         }
     }
@@ -98,8 +97,8 @@ impl Swim {
     pub(super) fn on_duplicate(&mut self, from: SocketAddr, packet: &Packet) {
         let header = &packet.header;
         let other = (header.started, header.sender.address);
-        let mine = (self.own.run, self.own.address);
-        if other == mine {
+        let local = (self.own.run, self.own.address);
+        if other == local {
             // This node's own packet: one of the seeds is another address of this node.
             return;
         }
@@ -111,12 +110,12 @@ impl Swim {
                 let Some(check) = self.duplicate.as_mut().filter(|it| it.nonce == nonce) else {
                     return;
                 };
-                if check.is_answered {
+                if check.is_acked {
                     return;
                 }
-                check.is_answered = true;
+                check.is_acked = true;
                 check.next_at = self.now + self.config.seed_retry_max;
-                if other < mine {
+                if other < local {
                     let address = header.sender.address;
                     self.outputs.push_back(SwimOutput::Conflict { address });
                 }

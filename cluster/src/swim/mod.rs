@@ -91,7 +91,7 @@ use crate::time::Instant;
 pub struct Swim {
     config: Config,
     own: Own,
-    me: Member,
+    local_member: Member,
     rng: fastrand::Rng,
     now: Instant,
     roster: Roster,
@@ -124,14 +124,15 @@ impl Swim {
         assert!(!own.address.ip().is_unspecified());
         let address = SocketAddr::new(own.address.ip(), own.address.port());
         let own = Own { address, ..own };
-        let me = Member { id: own.id, address, state: State::Alive, incarnation: 0, run: own.run };
+        let local_member =
+            Member { id: own.id, address, state: State::Alive, incarnation: 0, run: own.run };
         let mut rng = fastrand::Rng::with_seed(seed);
         let probes = probe::Probes::new(now + fraction(config.probe_interval, &mut rng));
         let contact = contact::Contact::new(&config, now, &mut rng);
         Self {
             config,
             own,
-            me,
+            local_member,
             rng,
             now,
             roster: Roster::default(),
@@ -158,7 +159,7 @@ impl Swim {
     pub fn handle(&mut self, now: Instant, input: Input<'_>) {
         assert!(self.outputs.is_empty(), "outputs are drained before the next event");
         assert!(now >= self.now, "time does not run backwards");
-        self.notice_pause(now);
+        self.detect_pause(now);
         self.now = now;
         match input {
             Input::Timeout => self.on_timeout(),
@@ -176,7 +177,7 @@ impl Swim {
                 }
             }
             Input::HeardByLink(id) => self.on_heard_by_link(id),
-            Input::Join(seeds) if self.me.state == State::Alive => self.join(seeds),
+            Input::Join(seeds) if self.local_member.state == State::Alive => self.join(seeds),
             Input::Join(_) => {}
             Input::Leave => self.leave(),
             Input::Topology { epoch, member_count } => {
@@ -198,7 +199,7 @@ impl Swim {
     /// first.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        if self.me.state == State::Left {
+        if self.local_member.state == State::Left {
             return self.gossip_at;
         }
         let has_live_peer = self.roster.live_count() > 0;
@@ -215,13 +216,13 @@ impl Swim {
 
     /// Returns all known members, including this node.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
-        std::iter::once(&self.me).chain(self.roster.iter())
+        std::iter::once(&self.local_member).chain(self.roster.iter())
     }
 
     /// Returns the member with this identity, which may be this node.
     #[must_use]
     pub fn member(&self, id: MemberId) -> Option<&Member> {
-        if id == self.own.id { Some(&self.me) } else { self.roster.get(id) }
+        if id == self.own.id { Some(&self.local_member) } else { self.roster.get(id) }
     }
 
     /// Returns Lifeguard's local health multiplier, from 0 (healthy) to 8. At `h`, probe intervals
@@ -242,11 +243,11 @@ impl Swim {
             self.gossip_at = None;
             self.gossip();
         }
-        if self.me.state == State::Left {
+        if self.local_member.state == State::Left {
             return;
         }
         self.run_probes();
-        self.end_suspicions();
+        self.expire_suspicions();
         self.run_contact();
         self.run_duplicate_check();
         while let Some(id) = self.roster.forget(self.now) {
@@ -275,16 +276,16 @@ impl Swim {
             self.stats.impostor_packet_count += 1;
             return None;
         }
-        (self.me.state != State::Left).then_some(packet)
+        (self.local_member.state != State::Left).then_some(packet)
     }
 
     /// Detects a pause of this process. If it was not running when a timer expired, it may have
     /// missed acks.
-    fn notice_pause(&mut self, now: Instant) {
+    fn detect_pause(&mut self, now: Instant) {
         let Some(due) = self.poll_timeout() else { return };
         // A timer that expired before the previous event is measured from that event.
-        let late = now.saturating_since(due.max(self.now));
-        if late < self.config.probe_interval || self.me.state == State::Left {
+        let delay = now.saturating_since(due.max(self.now));
+        if delay < self.config.probe_interval || self.local_member.state == State::Left {
             return;
         }
         self.stats.pause_count += 1;
@@ -292,7 +293,7 @@ impl Swim {
         self.probes.reset_probes(now);
         self.duplicate = None;
         for suspicion in self.suspicions.values_mut() {
-            suspicion.postpone(late);
+            suspicion.postpone(delay);
         }
         self.contact.exchange_soon(now);
     }
@@ -308,12 +309,12 @@ impl Swim {
     }
 
     fn leave(&mut self) {
-        if self.me.state == State::Left {
+        if self.local_member.state == State::Left {
             return;
         }
-        self.me.state = State::Left;
+        self.local_member.state = State::Left;
         self.dissemination.clear();
-        self.dissemination.add(Claim::plain(self.me));
+        self.dissemination.add(Claim::plain(self.local_member));
         self.suspicions.clear();
         for member in self.roster.sample(LEAVE_FANOUT, self.own.id, &mut self.rng) {
             self.send(member.address, Body::Gossip, &[]);
@@ -353,7 +354,7 @@ impl Swim {
     fn header(&self) -> Header {
         Header {
             cluster: self.own.cluster,
-            sender: self.me,
+            sender: self.local_member,
             started: self.own.run,
             epoch: self.epoch,
             live_digest: self.roster.live_digest().with(self.own.id),
@@ -404,8 +405,8 @@ impl Swim {
     }
 
     fn assert_invariants(&self) {
-        assert!(matches!(self.me.state, State::Alive | State::Left));
-        assert!(self.me.run >= self.own.run);
+        assert!(matches!(self.local_member.state, State::Alive | State::Left));
+        assert!(self.local_member.run >= self.own.run);
         assert!(self.roster.len() == self.roster.live_count() + self.roster.dead_count());
         assert_eq!(self.roster.live_digest().count as usize, self.roster.live_count());
         assert!(self.dissemination.len() <= self.roster.len() + 1);
@@ -423,8 +424,8 @@ const LEAVE_FANOUT: usize = 8;
 
 /// Returns a random fraction of a duration, as jitter so that nodes started together do not
 /// synchronize.
-fn fraction(whole: Duration, rng: &mut fastrand::Rng) -> Duration {
-    whole * rng.u32(0..1_000) / 1_000
+fn fraction(duration: Duration, rng: &mut fastrand::Rng) -> Duration {
+    duration * rng.u32(0..1_000) / 1_000
 }
 
 #[cfg(test)]

@@ -136,7 +136,7 @@ impl Writer {
 
     /// Appends a claim. Returns false if it does not fit.
     pub(super) fn push(&mut self, claim: &Claim) -> bool {
-        let before = self.bytes.len();
+        let len_before = self.bytes.len();
         let member = &claim.member;
         self.bytes.push(state_byte(member.state));
         self.bytes.extend(pair(member.id.0, member.run));
@@ -145,9 +145,9 @@ impl Writer {
         if member.state == State::Suspect {
             self.bytes.extend(claim.by.0.to_le_bytes());
         }
-        assert!(self.bytes.len() - before >= CLAIM_BYTES_MIN);
+        assert!(self.bytes.len() - len_before >= CLAIM_BYTES_MIN);
         if self.bytes.len() > self.bytes_max {
-            self.bytes.truncate(before);
+            self.bytes.truncate(len_before);
             return false;
         }
         self.count += 1;

@@ -41,7 +41,7 @@ struct Pending {
     nonce: u64,
     /// Time at which to send ping-reqs; `None` once they have been sent.
     indirect_at: Option<Instant>,
-    asked_count: u32,
+    ping_req_count: u32,
     nack_count: u32,
     is_acked: bool,
 }
@@ -79,15 +79,15 @@ impl Swim {
     }
 
     pub(super) fn run_probes(&mut self) {
-        self.end_relays();
-        let is_late = |it: &Pending| it.indirect_at.is_some_and(|at| at <= self.now);
-        if self.probes.pending.as_ref().is_some_and(is_late) {
+        self.expire_relays();
+        let is_overdue = |it: &Pending| it.indirect_at.is_some_and(|at| at <= self.now);
+        if self.probes.pending.as_ref().is_some_and(is_overdue) {
             self.probe_indirectly();
         }
         if self.probes.next_at > self.now {
             return;
         }
-        self.end_probe();
+        self.finish_probe();
         self.start_probe();
     }
 
@@ -101,7 +101,7 @@ impl Swim {
             target: target.id,
             nonce,
             indirect_at: Some(self.now + self.scaled(self.config.probe_timeout)),
-            asked_count: 0,
+            ping_req_count: 0,
             nack_count: 0,
             is_acked: false,
         });
@@ -115,25 +115,28 @@ impl Swim {
         let Some(target) = self.roster.get(id).copied() else { return };
         self.send_to(&target, Body::Ping { target: id, nonce });
         let others = self.roster.sample(self.config.indirect_probe_count, id, &mut self.rng);
-        let mut asked_count = 0;
+        let mut ping_req_count = 0;
         for other in others.iter().filter(|it| it.state == State::Alive) {
-            asked_count += 1;
+            ping_req_count += 1;
             let address = target.address;
             self.send_to(other, Body::PingReq { target: id, nonce, address });
         }
         let pending = self.probes.pending.as_mut().expect("a probe is in flight");
-        pending.asked_count = asked_count;
+        pending.ping_req_count = ping_req_count;
     }
 
-    fn end_probe(&mut self) {
+    fn finish_probe(&mut self) {
         let Some(pending) = self.probes.pending.take() else { return };
         if pending.is_acked {
             return;
         }
         self.stats.failed_probe_count += 1;
-        assert!(pending.nack_count <= pending.asked_count);
-        let missed =
-            if pending.asked_count == 0 { 1 } else { pending.asked_count - pending.nack_count };
+        assert!(pending.nack_count <= pending.ping_req_count);
+        let missed = if pending.ping_req_count == 0 {
+            1
+        } else {
+            pending.ping_req_count - pending.nack_count
+        };
         self.raise_health_multiplier(missed);
         self.suspect(pending.target);
     }
@@ -143,7 +146,7 @@ impl Swim {
             && pending.nonce == nonce
             && pending.target == from
         {
-            self.on_answered();
+            self.on_probe_acked();
         } else if self.probes.relays.get(&nonce).is_some_and(|it| it.target == from) {
             let relay = self.probes.relays.remove(&nonce).expect("the relay is open");
             self.send(relay.requester, Body::RelayedAck { nonce: relay.requester_nonce }, &[]);
@@ -158,24 +161,24 @@ impl Swim {
 
     pub(super) fn on_relayed_ack(&mut self, nonce: u64) {
         if self.probes.pending.as_ref().is_some_and(|it| it.nonce == nonce) {
-            self.on_answered();
+            self.on_probe_acked();
         }
     }
 
     pub(super) fn on_nack(&mut self, nonce: u64) {
         if let Some(pending) = self.probes.pending.as_mut().filter(|it| it.nonce == nonce) {
-            pending.nack_count = (pending.nack_count + 1).min(pending.asked_count);
+            pending.nack_count = (pending.nack_count + 1).min(pending.ping_req_count);
         }
     }
 
     /// Completes a pending probe of this member, because it was heard from over its link.
     pub(super) fn on_target_heard(&mut self, id: MemberId) {
         if self.probes.pending.as_ref().is_some_and(|it| it.target == id) {
-            self.on_answered();
+            self.on_probe_acked();
         }
     }
 
-    fn on_answered(&mut self) {
+    fn on_probe_acked(&mut self) {
         let pending = self.probes.pending.as_mut().expect("a probe is in flight");
         let is_first = !pending.is_acked;
         pending.is_acked = true;
@@ -205,10 +208,10 @@ impl Swim {
         self.send(address, Body::Ping { target, nonce }, &[]);
     }
 
-    fn end_relays(&mut self) {
+    fn expire_relays(&mut self) {
         let expired = |it: &Relay| it.expires_at <= self.now;
-        let ended = self.probes.relays.iter().filter(|(_, it)| expired(it)).map(|(id, _)| *id);
-        for nonce in ended.collect::<Vec<_>>() {
+        let nonces = self.probes.relays.iter().filter(|(_, it)| expired(it)).map(|(id, _)| *id);
+        for nonce in nonces.collect::<Vec<_>>() {
             let relay = self.probes.relays.remove(&nonce).expect("the relay is open");
             if self.config.is_lifeguard {
                 self.send(relay.requester, Body::Nack { nonce: relay.requester_nonce }, &[]);

@@ -19,9 +19,9 @@ enum Origin {
     Itself,
     /// Piggybacked on a probe or gossip packet.
     Gossip,
-    /// In a list from a member whose whole view may be stale. If `is_spread` is set, this node
+    /// In a list from a member whose whole view may be stale. If `is_disseminated` is set, this node
     /// disseminates the new claims.
-    List { is_spread: bool },
+    List { is_disseminated: bool },
 }
 
 /// The response that a packet's claims require, in addition to the reply for its kind.
@@ -47,14 +47,14 @@ impl Swim {
             return;
         }
         let origin = match packet.body {
-            Body::Correction => Origin::List { is_spread: true },
+            Body::Correction => Origin::List { is_disseminated: true },
             _ => Origin::Gossip,
         };
-        let answer = self.receive(packet, origin);
+        let reaction = self.receive(packet, origin);
         match packet.body {
             Body::Ping { target, nonce } if target == self.own.id => {
                 // The header of the ack refutes the sender's belief about this node.
-                self.send(from, Body::Ack { nonce }, &answer.corrections);
+                self.send(from, Body::Ack { nonce }, &reaction.corrections);
                 return;
             }
             Body::PingReq { target, nonce, address } => {
@@ -67,8 +67,8 @@ impl Swim {
             Body::Ping { .. } | Body::Gossip | Body::Correction => {}
             Body::ExchangeRequest | Body::ExchangeReply => unreachable!("not a datagram"),
         }
-        if answer.is_due() {
-            self.correct(from, &answer.corrections);
+        if reaction.is_due() {
+            self.correct(from, &reaction.corrections);
         }
     }
 
@@ -80,14 +80,14 @@ impl Swim {
         }
         // A joining node receives a list that every member already has, so it disseminates none of
         // it.
-        let is_spread = self.roster.live_count() > 0;
-        let answer = self.receive(packet, Origin::List { is_spread });
+        let is_disseminated = self.roster.live_count() > 0;
+        let reaction = self.receive(packet, Origin::List { is_disseminated });
         // Exchanges arrive over links.
         self.on_heard_by_link(sender.id);
         if packet.body == Body::ExchangeRequest {
-            self.send_exchange(sender.address, Body::ExchangeReply, &answer.corrections);
-        } else if answer.is_due() {
-            self.correct(sender.address, &answer.corrections);
+            self.send_exchange(sender.address, Body::ExchangeReply, &reaction.corrections);
+        } else if reaction.is_due() {
+            self.correct(sender.address, &reaction.corrections);
         }
     }
 
@@ -98,13 +98,13 @@ impl Swim {
             // The header alone refutes the belief.
             self.send(to, Body::Correction, &[]);
         }
-        for chunk in claims.chunks(self.claims_fitting()) {
+        for chunk in claims.chunks(self.claims_per_datagram()) {
             self.send(to, Body::Correction, chunk);
         }
     }
 
     /// Returns the number of maximum-size claims that fit into a datagram.
-    fn claims_fitting(&self) -> usize {
+    fn claims_per_datagram(&self) -> usize {
         let head = Writer::new(&self.header(), Body::Correction, self.config.datagram_bytes_max);
         (self.config.datagram_bytes_max - head.finish().len()) / super::packet::CLAIM_BYTES_MAX
     }
@@ -126,19 +126,19 @@ impl Swim {
 
     /// Handles the claims and the header of a packet.
     fn receive(&mut self, packet: &Packet, origin: Origin) -> Reaction {
-        let mut answer = Reaction::default();
+        let mut reaction = Reaction::default();
         self.receive_epoch(&packet.header);
         let sender = Claim::plain(packet.header.sender);
-        self.receive_claim(&sender, Origin::Itself, &mut answer);
+        self.receive_claim(&sender, Origin::Itself, &mut reaction);
         for claim in &packet.claims {
             if claim.member.id == self.own.id {
-                answer.is_accused |= self.receive_own_claim(&claim.member);
+                reaction.is_accused |= self.receive_own_claim(&claim.member);
             } else if claim.member.id != sender.member.id {
-                self.receive_claim(claim, origin, &mut answer);
+                self.receive_claim(claim, origin, &mut reaction);
             }
         }
         self.compare_live_digest(packet.header.live_digest);
-        answer
+        reaction
     }
 
     fn receive_epoch(&mut self, header: &Header) {
@@ -149,26 +149,26 @@ impl Swim {
         }
     }
 
-    fn receive_claim(&mut self, claim: &Claim, origin: Origin, answer: &mut Reaction) {
+    fn receive_claim(&mut self, claim: &Claim, origin: Origin, reaction: &mut Reaction) {
         let id = claim.member.id;
         assert_ne!(id, self.own.id);
-        let Some(known) = self.roster.rank(id) else {
+        let Some(stored) = self.roster.rank(id) else {
             if claim.member.state.is_live() {
                 self.set(claim, origin);
             }
             return;
         };
         let rank = claim.member.rank();
-        if rank < known {
+        if rank < stored {
             // Always correct a stale claim about the sender itself. Correct claims about others
             // only if they are dead or have left.
-            let is_gone = !known.state.is_live() && claim.member.state.is_live();
-            if is_gone || origin == Origin::Itself {
-                answer.corrections.push(self.claim_of(known.of(id)));
+            let is_stale_alive = !stored.state.is_live() && claim.member.state.is_live();
+            if is_stale_alive || origin == Origin::Itself {
+                reaction.corrections.push(self.claim_of(stored.of(id)));
             }
             return;
         }
-        if rank == known {
+        if rank == stored {
             self.confirm(claim);
             return;
         }
@@ -179,7 +179,7 @@ impl Swim {
         let is_death = claim.member.state == State::Dead;
         let is_unconfirmed =
             matches!(origin, Origin::List { .. }) || self.was_just_heard_by_link(id);
-        if is_death && known.state.is_live() && is_unconfirmed {
+        if is_death && stored.state.is_live() && is_unconfirmed {
             self.suspect_reported_dead(claim, origin);
         } else {
             self.set(claim, origin);
@@ -190,8 +190,8 @@ impl Swim {
     fn suspect_reported_dead(&mut self, claim: &Claim, origin: Origin) {
         let id = claim.member.id;
         let member = Member { state: State::Suspect, ..claim.member };
-        let known = self.roster.rank(id).expect("the member is in the roster");
-        if member.rank() > known {
+        let stored = self.roster.rank(id).expect("the member is in the roster");
+        if member.rank() > stored {
             self.set(&self.claim_of(member), origin);
         }
         if let Some(suspicion) = self.suspicions.get_mut(&id)
@@ -230,7 +230,7 @@ impl Swim {
 
     /// Sends the suspicion to the suspected member over its link. A reply on the link refutes it.
     fn send_suspicion_by_link(&mut self, id: MemberId) {
-        self.suspicions.get_mut(&id).expect("the member is suspected").is_asked = true;
+        self.suspicions.get_mut(&id).expect("the member is suspected").is_contacted = true;
         let address = self.roster.get(id).expect("a suspected member is in the roster").address;
         self.send_exchange(address, Body::ExchangeRequest, &[]);
     }
@@ -259,12 +259,12 @@ impl Swim {
         self.send(member.address, Body::Correction, &[claim]);
     }
 
-    pub(super) fn end_suspicions(&mut self) {
-        let over = |it: &Suspicion| it.deadline(&self.config) <= self.now;
-        let ended = self.suspicions.iter().filter(|(_, it)| over(it)).map(|(id, _)| *id);
-        for id in ended.collect::<Vec<_>>() {
+    pub(super) fn expire_suspicions(&mut self) {
+        let is_expired = |it: &Suspicion| it.deadline(&self.config) <= self.now;
+        let expired = self.suspicions.iter().filter(|(_, it)| is_expired(it)).map(|(id, _)| *id);
+        for id in expired.collect::<Vec<_>>() {
             let suspicion = self.suspicions.get_mut(&id).expect("the member is suspected");
-            if !suspicion.is_asked {
+            if !suspicion.is_contacted {
                 // The members that suspect it may just be missing its datagrams.
                 suspicion.postpone(self.config.probe_interval);
                 self.send_suspicion_by_link(id);
@@ -304,7 +304,7 @@ impl Swim {
             let suspicion = Suspicion::new(&self.config, self.now, live_count, by);
             self.suspicions.insert(member.id, suspicion);
         }
-        if !is_new || origin != (Origin::List { is_spread: false }) {
+        if !is_new || origin != (Origin::List { is_disseminated: false }) {
             self.dissemination.add(*claim);
         }
         self.outputs.push_back(SwimOutput::Changed(member));
@@ -313,18 +313,18 @@ impl Swim {
     /// Handles a claim about this node. Returns true if the claim is wrong and the sender must be
     /// corrected.
     fn receive_own_claim(&mut self, claim: &Member) -> bool {
-        let (theirs, mine) = (claim.rank(), self.me.rank());
-        if theirs.process > mine.process && claim.address != self.own.address {
+        let (claimed, local) = (claim.rank(), self.local_member.rank());
+        if claimed.process > local.process && claim.address != self.own.address {
             self.check_duplicate(claim);
             return false;
         }
-        if theirs.process < mine.process {
+        if claimed.process < local.process {
             if claim.state.is_live() && claim.address != self.own.address {
                 self.check_duplicate(claim);
             }
             return true;
         }
-        if theirs > mine {
+        if claimed > local {
             self.refute(claim);
         }
         claim.state != State::Alive
@@ -332,24 +332,24 @@ impl Swim {
 
     /// Refutes a claim about this node by raising its own rank above the claim's.
     pub(super) fn refute(&mut self, claim: &Member) {
-        let is_other = claim.rank().process != self.me.rank().process;
+        let is_other_process = claim.rank().process != self.local_member.rank().process;
         match claim.incarnation.checked_add(1) {
-            Some(incarnation) if !is_other => self.me.incarnation = incarnation,
+            Some(incarnation) if !is_other_process => self.local_member.incarnation = incarnation,
             // An earlier run had a fast clock, or the incarnation numbers are exhausted.
             _ if claim.run < RUN_MAX => {
-                self.me.run = claim.run + 1;
-                self.me.incarnation = 0;
+                self.local_member.run = claim.run + 1;
+                self.local_member.incarnation = 0;
             }
             // A forged claim with the maximum run. Only a higher incarnation can supersede it.
             _ => {
-                self.me.run = RUN_MAX;
-                self.me.incarnation = claim.incarnation.saturating_add(1);
+                self.local_member.run = RUN_MAX;
+                self.local_member.incarnation = claim.incarnation.saturating_add(1);
             }
         }
         self.stats.refutation_count += 1;
         if claim.state == State::Suspect {
             self.raise_health_multiplier(1);
         }
-        self.dissemination.add(Claim::plain(self.me));
+        self.dissemination.add(Claim::plain(self.local_member));
     }
 }

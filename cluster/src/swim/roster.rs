@@ -155,8 +155,8 @@ impl Roster {
 
     fn cancel_forget(&mut self, id: MemberId) {
         if let Some(at) = self.forget_at.remove(&id) {
-            let was_there = self.forget_queue.remove(&(at, id));
-            assert!(was_there, "both indexes of dead members agree");
+            let was_present = self.forget_queue.remove(&(at, id));
+            assert!(was_present, "both indexes of dead members agree");
         }
     }
 

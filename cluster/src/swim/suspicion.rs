@@ -16,28 +16,28 @@ use crate::time::Instant;
 pub(super) struct Suspicion {
     started_at: Instant,
     min: Duration,
-    wanted: usize,
+    expected: usize,
     by: BTreeSet<MemberId>,
     /// True if this node's own probe failed. It then keeps notifying the suspected member.
     pub(super) is_own: bool,
     /// True if the suspected member has been contacted over its link.
-    pub(super) is_asked: bool,
+    pub(super) is_contacted: bool,
 }
 
 impl Suspicion {
     pub(super) fn new(config: &Config, now: Instant, live_count: usize, by: MemberId) -> Self {
-        let wanted = config.confirmations_wanted(live_count);
+        let expected = config.confirmations_expected(live_count);
         let min = config.suspicion_min(live_count);
         assert!(min > Duration::ZERO);
         let by = BTreeSet::from([by]);
-        Self { started_at: now, min, wanted, by, is_own: false, is_asked: false }
+        Self { started_at: now, min, expected, by, is_own: false, is_contacted: false }
     }
 
     /// Records a confirmation from `by`. Returns true if it counts, in which case the claim should
     /// be disseminated.
     pub(super) fn confirm(&mut self, by: MemberId) -> bool {
         assert!(!self.by.is_empty(), "a suspicion has an originator");
-        self.by.len() <= self.wanted && self.by.insert(by)
+        self.by.len() <= self.expected && self.by.insert(by)
     }
 
     /// Returns one of the members that hold the suspicion.
@@ -47,13 +47,13 @@ impl Suspicion {
 
     pub(super) fn deadline(&self, config: &Config) -> Instant {
         let confirmed = self.by.len() - 1;
-        assert!(confirmed <= self.wanted);
-        self.started_at + config.suspicion(self.min, confirmed, self.wanted)
+        assert!(confirmed <= self.expected);
+        self.started_at + config.suspicion(self.min, confirmed, self.expected)
     }
 
     /// Extends the timeout, for example by the length of a pause of this node.
-    pub(super) fn postpone(&mut self, late: Duration) {
-        self.started_at = self.started_at + late;
+    pub(super) fn postpone(&mut self, delay: Duration) {
+        self.started_at = self.started_at + delay;
     }
 
     /// Restarts the timeout because the member was heard from.

@@ -20,24 +20,24 @@ const fn tables() -> [[u16; 256]; STEP] {
     let mut tables = [[0; 256]; STEP];
     let mut byte = 0;
     while byte < 256 {
-        let mut sum = (byte as u16) << 8;
+        let mut crc = (byte as u16) << 8;
         let mut bit = 0;
         while bit < 8 {
-            sum = if sum & 0x8000 == 0 { sum << 1 } else { sum << 1 ^ POLYNOMIAL };
+            crc = if crc & 0x8000 == 0 { crc << 1 } else { crc << 1 ^ POLYNOMIAL };
             bit += 1;
         }
-        tables[0][byte] = sum;
+        tables[0][byte] = crc;
         byte += 1;
     }
-    let mut follow = 1;
-    while follow < STEP {
+    let mut trailing = 1;
+    while trailing < STEP {
         let mut byte = 0;
         while byte < 256 {
-            let before = tables[follow - 1][byte];
-            tables[follow][byte] = before << 8 ^ tables[0][(before >> 8) as usize];
+            let previous = tables[trailing - 1][byte];
+            tables[trailing][byte] = previous << 8 ^ tables[0][(previous >> 8) as usize];
             byte += 1;
         }
-        follow += 1;
+        trailing += 1;
     }
     tables
 }
@@ -46,37 +46,38 @@ const fn tables() -> [[u16; 256]; STEP] {
 #[inline]
 pub(super) fn crc16(bytes: &[u8]) -> u16 {
     if bytes.len() <= STEP / 2 {
-        return half_step(number_of_half(bytes));
+        return half_step(load_half(bytes));
     }
     if bytes.len() <= STEP {
         return step(0, number(bytes));
     }
     let (first, rest) = bytes.split_at(bytes.len() % STEP);
     let (steps, _) = rest.as_chunks::<STEP>();
-    let sum = step(0, number(first));
-    steps.iter().fold(sum, |sum, bytes| step(sum, u128::from_be_bytes(*bytes)))
+    let crc = step(0, number(first));
+    steps.iter().fold(crc, |crc, bytes| step(crc, u128::from_be_bytes(*bytes)))
 }
 
 #[inline]
-fn step(sum: u16, bytes: u128) -> u16 {
-    let bytes = bytes ^ u128::from(sum) << (u128::BITS - u16::BITS);
+fn step(crc: u16, bytes: u128) -> u16 {
+    let bytes = bytes ^ u128::from(crc) << (u128::BITS - u16::BITS);
     let bytes = bytes.to_le_bytes();
-    (of_four(bytes, 0) ^ of_four(bytes, 4)) ^ (of_four(bytes, 8) ^ of_four(bytes, 12))
+    (crc_of_four(bytes, 0) ^ crc_of_four(bytes, 4))
+        ^ (crc_of_four(bytes, 8) ^ crc_of_four(bytes, 12))
 }
 
 /// Returns the CRC of up to eight bytes, which covers most hash tags.
 #[inline]
 fn half_step(bytes: u64) -> u16 {
     let bytes = bytes.to_le_bytes();
-    of_four(bytes, 0) ^ of_four(bytes, 4)
+    crc_of_four(bytes, 0) ^ crc_of_four(bytes, 4)
 }
 
 /// Returns the contribution of four bytes, the last of which is followed by `at` bytes. Groups of
 /// four are combined separately to avoid a dependency chain.
 #[inline]
-fn of_four<const LEN: usize>(bytes: [u8; LEN], at: usize) -> u16 {
-    let of = |at: usize| TABLES[at][usize::from(bytes[at])];
-    (of(at) ^ of(at + 1)) ^ (of(at + 2) ^ of(at + 3))
+fn crc_of_four<const LEN: usize>(bytes: [u8; LEN], at: usize) -> u16 {
+    let lookup = |at: usize| TABLES[at][usize::from(bytes[at])];
+    (lookup(at) ^ lookup(at + 1)) ^ (lookup(at + 2) ^ lookup(at + 3))
 }
 
 /// Loads up to sixteen bytes as a big-endian integer. It reads a word from each end, possibly
@@ -88,13 +89,13 @@ fn number(bytes: &[u8]) -> u128 {
             u128::from(u64::from_be_bytes(*first)) << ((bytes.len() - 8) * 8)
                 | u128::from(u64::from_be_bytes(*last))
         }
-        _ => u128::from(number_of_half(bytes)),
+        _ => u128::from(load_half(bytes)),
     }
 }
 
 /// Loads up to eight bytes as a big-endian integer in the same way.
 #[inline]
-fn number_of_half(bytes: &[u8]) -> u64 {
+fn load_half(bytes: &[u8]) -> u64 {
     match (bytes.first_chunk::<4>(), bytes.last_chunk::<4>()) {
         (Some(first), Some(last)) => {
             u64::from(u32::from_be_bytes(*first)) << ((bytes.len() - 4) * 8)
@@ -112,14 +113,14 @@ mod tests {
 
     /// Bitwise reference implementation.
     fn bit_by_bit(bytes: &[u8]) -> u16 {
-        let mut sum = 0_u16;
+        let mut crc = 0_u16;
         for byte in bytes {
-            sum ^= u16::from(*byte) << 8;
+            crc ^= u16::from(*byte) << 8;
             for _ in 0..8 {
-                sum = if sum & 0x8000 == 0 { sum << 1 } else { sum << 1 ^ POLYNOMIAL };
+                crc = if crc & 0x8000 == 0 { crc << 1 } else { crc << 1 ^ POLYNOMIAL };
             }
         }
-        sum
+        crc
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub struct ShardRange {
     first: u16,
     len: u16,
     /// Number of bits by which offsets are shifted left to obtain positions.
-    stretch: u8,
+    shift: u8,
 }
 
 impl ShardRange {
@@ -46,8 +46,8 @@ impl ShardRange {
         // The shift is the number of slot bits that this shard's slots do not need.
         let used_bits = u16::BITS - (len - 1).leading_zeros();
         #[expect(clippy::cast_possible_truncation, reason = "at most 14")]
-        let stretch = (SLOT_BITS - used_bits) as u8;
-        Self { index, count, first, len, stretch }
+        let shift = (SLOT_BITS - used_bits) as u8;
+        Self { index, count, first, len, shift }
     }
 
     /// Returns the shard that owns `token` on a node with `count` shards.
@@ -93,14 +93,14 @@ impl ShardRange {
     #[must_use]
     #[inline]
     pub const fn position(self, token: Token) -> u64 {
-        token.0.wrapping_sub(self.first().0) << self.stretch
+        token.0.wrapping_sub(self.first().0) << self.shift
     }
 
     /// Returns the first token of the shard whose position is at least `position`, or `None` if the
     /// shard ends before it.
     #[must_use]
     pub const fn token_at(self, position: u64) -> Option<Token> {
-        let offset = position.div_ceil(1 << self.stretch);
+        let offset = position.div_ceil(1 << self.shift);
         if offset > self.last().0 - self.first().0 {
             return None;
         }
@@ -203,7 +203,7 @@ mod tests {
                 let range = ShardRange::new(index, count);
                 assert_eq!(range.position(range.first()), 0);
                 assert!(range.position(range.last()) >> 63 == 1, "shard {index} of {count}");
-                let past_end = range.position(range.last()).checked_add(1 << range.stretch);
+                let past_end = range.position(range.last()).checked_add(1 << range.shift);
                 assert_eq!(past_end.and_then(|position| range.token_at(position)), None);
             }
         }

@@ -182,7 +182,7 @@ impl Topology {
         if next.epoch > EPOCH_MAX {
             return Err(Refusal::Full);
         }
-        let (mut renewed, mut clears) = (Vec::new(), false);
+        let (mut renewed, mut is_flush_applied) = (Vec::new(), false);
         match change {
             Change::Nothing => return Ok(Some(next)),
             Change::Clear(timestamp, _) if *timestamp > CLEARED_TIMESTAMP_MAX => {
@@ -196,7 +196,7 @@ impl Topology {
                 (next.cleared_timestamp, next.cleared_node) = (*timestamp, *node);
                 // After a flush, no member can be missing records.
                 next.recovering.clear();
-                clears = true;
+                is_flush_applied = true;
             }
             Change::Recovered(id, store) => {
                 let member = self.members.iter().find(|it| it.id == *id && it.store == *store);
@@ -210,7 +210,7 @@ impl Topology {
                 let node = self.member(MemberId(*id)).ok_or(Refusal::Unknown)?.node;
                 next.apply_departure(node, change)?;
             }
-            Change::Replicas(count, least) => next.set_replica_count(*count, *least)?,
+            Change::Replicas(count, min_count) => next.set_replica_count(*count, *min_count)?,
             Change::Revoke(key) => next.revoke(*key)?,
             Change::Fill(filled) => {
                 // Ignore reports from nodes that are no longer members.
@@ -219,14 +219,14 @@ impl Topology {
                 slots::fill(&mut next, &filled.collect::<Vec<_>>());
             }
         }
-        next.forget_layout();
+        next.drop_stale_layout();
         if !matches!(change, Change::Fill(..) | Change::Recovered(..) | Change::Settled(..)) {
-            slots::plan(&mut next, &renewed, clears);
+            slots::plan(&mut next, &renewed, is_flush_applied);
         }
         next.remove_departed();
-        let spoken = next.members.iter().map(|member| member.version).min();
-        next.version = spoken.expect("a member stays");
-        next.forget_layout();
+        let version_min = next.members.iter().map(|member| member.version).min();
+        next.version = version_min.expect("a member stays");
+        next.drop_stale_layout();
         assert!(next.members.is_sorted_by_key(|member| member.node));
         let epoch = std::mem::replace(&mut next.epoch, self.epoch);
         let is_same = next == *self;
@@ -243,8 +243,8 @@ impl Topology {
         match change {
             Change::Leave(_, is_forced) => {
                 self.mark_leaving(node);
-                let least = if *is_forced { 1 } else { usize::from(self.replica_count) };
-                if !was_leaving && self.members.len() - self.leaving.len() < least {
+                let min_count = if *is_forced { 1 } else { usize::from(self.replica_count) };
+                if !was_leaving && self.members.len() - self.leaving.len() < min_count {
                     return Err(Refusal::TooFewLeft);
                 }
             }
@@ -294,15 +294,15 @@ impl Topology {
         }
     }
 
-    /// Sets the replication factor and the write minimum. A `least` of 0 keeps the current minimum.
-    fn set_replica_count(&mut self, count: u8, least: u8) -> Result<(), Refusal> {
-        if !(1..=16).contains(&count) || least > count {
+    /// Sets the replication factor and the write minimum. A `min_count` of 0 keeps the current minimum.
+    fn set_replica_count(&mut self, count: u8, min_count: u8) -> Result<(), Refusal> {
+        if !(1..=16).contains(&count) || min_count > count {
             return Err(Refusal::TooManyReplicas);
         }
         // New replicas take time to backfill, so keep the old minimum to avoid rejecting writes
         // meanwhile.
         let before = u8::try_from(self.copies_min()).unwrap_or(count).min(count);
-        self.copies_min = if least == 0 { before } else { least };
+        self.copies_min = if min_count == 0 { before } else { min_count };
         self.replica_count = count;
         Ok(())
     }
@@ -342,10 +342,10 @@ impl Topology {
                 it.address = nowhere(it.node);
             }
         }
-        if let Some(known) = self.members.iter_mut().find(|it| it.id == joiner.id) {
-            let node = known.node;
-            let is_renewed = known.store != joiner.store;
-            *known = Member { node, place: known.place, ..joiner.clone() };
+        if let Some(existing) = self.members.iter_mut().find(|it| it.id == joiner.id) {
+            let node = existing.node;
+            let is_renewed = existing.store != joiner.store;
+            *existing = Member { node, place: existing.place, ..joiner.clone() };
             if is_renewed && !self.recovering.contains(&node) {
                 self.recovering.push(node);
                 self.recovering.sort_unstable();
@@ -387,10 +387,11 @@ impl Topology {
     /// Removes the leaving members that no longer hold replicas.
     pub(super) fn remove_departed(&mut self) {
         let slots = &self.slots;
-        let keeps = |node: u16| {
+        let holds_replica = |node: u16| {
             slots.iter().any(|run| run.present.contains(&node) || run.next.contains(&node))
         };
-        let gone: Vec<u16> = self.leaving.iter().copied().filter(|node| !keeps(*node)).collect();
+        let gone: Vec<u16> =
+            self.leaving.iter().copied().filter(|node| !holds_replica(*node)).collect();
         self.members.retain(|member| !gone.contains(&member.node));
         self.leaving.retain(|node| !gone.contains(node));
         self.gone.retain(|node| !gone.contains(node));
@@ -481,7 +482,7 @@ mod tests {
     #[test]
     fn replication_factor_and_write_minimum_are_validated() {
         let before = topology(3, 3);
-        for (count, least, copies_min) in [
+        for (count, min_count, copies_min) in [
             (0, 0, None),
             (17, 0, None),
             (2, 3, None),
@@ -490,9 +491,9 @@ mod tests {
             (5, 0, Some(2)),
             (1, 0, Some(1)),
         ] {
-            let changed = before.after(&Change::Replicas(count, least));
+            let changed = before.after(&Change::Replicas(count, min_count));
             let expected = copies_min.ok_or(Refusal::TooManyReplicas);
-            assert_eq!(changed.map(|it| it.unwrap().copies_min), expected, "{count} {least}");
+            assert_eq!(changed.map(|it| it.unwrap().copies_min), expected, "{count} {min_count}");
         }
     }
 
@@ -548,15 +549,15 @@ mod tests {
     /// Otherwise a node would receive messages that it cannot decode.
     #[test]
     fn cluster_version_is_common_and_never_falls() {
-        let speaks = |number, version| Member { version, ..member(number) };
+        let with_version = |number, version| Member { version, ..member(number) };
         let join = |before: &Topology, member| before.after(&Change::Join(member));
-        let first = Topology::first(7, [7; 16], 3, speaks(1, VERSION_MIN));
-        let two = join(&first, speaks(2, VERSION)).unwrap().unwrap();
+        let first = Topology::first(7, [7; 16], 3, with_version(1, VERSION_MIN));
+        let two = join(&first, with_version(2, VERSION)).unwrap().unwrap();
         assert_eq!((first.version, two.version), (VERSION_MIN, VERSION_MIN));
-        let upgraded = join(&two, speaks(1, VERSION)).unwrap().unwrap();
+        let upgraded = join(&two, with_version(1, VERSION)).unwrap().unwrap();
         assert_eq!((upgraded.version, &upgraded.recovering[..]), (VERSION, &[][..]));
         for number in [1, 3] {
-            assert_eq!(join(&upgraded, speaks(number, VERSION_MIN)), Err(Refusal::Outdated));
+            assert_eq!(join(&upgraded, with_version(number, VERSION_MIN)), Err(Refusal::Outdated));
         }
         let mut false_claim = upgraded;
         false_claim.members[0].version = VERSION_MIN;

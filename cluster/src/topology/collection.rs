@@ -55,7 +55,10 @@ impl Settled {
     /// Computes a member's floor from the reports of all its cores. A single-node cluster cannot
     /// detect that its clock is wrong, so its floor is capped at the latest timestamp of its own
     /// writes.
-    pub(crate) fn of_all(cores: impl Iterator<Item = Self> + Clone, is_alone: bool) -> Timestamp {
+    pub(crate) fn combined_floor(
+        cores: impl Iterator<Item = Self> + Clone,
+        is_alone: bool,
+    ) -> Timestamp {
         let floor = cores.clone().map(|it| it.floor).min().unwrap_or_default();
         let latest = cores.map(|it| it.latest).max().unwrap_or_default();
         if is_alone { floor.min(latest) } else { floor }
@@ -189,7 +192,7 @@ mod tests {
             latest: Timestamp(latest),
         };
         let cores = [core(100, 5), core(90, 70)];
-        assert_eq!(Settled::of_all(cores.into_iter(), true), Timestamp(70));
-        assert_eq!(Settled::of_all(cores.into_iter(), false), Timestamp(90));
+        assert_eq!(Settled::combined_floor(cores.into_iter(), true), Timestamp(70));
+        assert_eq!(Settled::combined_floor(cores.into_iter(), false), Timestamp(90));
     }
 }

@@ -46,9 +46,14 @@ impl Eq for CachedLayout {}
 impl Topology {
     /// Returns the layout of this topology, computing it on first use.
     pub(super) fn layout(&self) -> Arc<Layout> {
-        let source = source_of(self);
-        let (of, known) = self.known.0.get_or_init(|| (source, Arc::new(Layout::new(self))));
-        if *of == source { Arc::clone(known) } else { Arc::new(Layout::new(self)) }
+        let input_hash = hash_inputs(self);
+        let (cached_hash, cached_layout) =
+            self.cached_layout.0.get_or_init(|| (input_hash, Arc::new(Layout::new(self))));
+        if *cached_hash == input_hash {
+            Arc::clone(cached_layout)
+        } else {
+            Arc::new(Layout::new(self))
+        }
     }
 
     /// Returns the members that are not leaving, with their indexes.
@@ -64,15 +69,20 @@ impl Topology {
     }
 
     /// Drops a cached layout that belongs to an earlier topology.
-    pub(super) fn forget_layout(&mut self) {
-        if self.known.0.get().is_some_and(|(of, _)| *of != source_of(self)) {
-            self.known = CachedLayout::default();
+    pub(super) fn drop_stale_layout(&mut self) {
+        if self
+            .cached_layout
+            .0
+            .get()
+            .is_some_and(|(cached_hash, _)| *cached_hash != hash_inputs(self))
+        {
+            self.cached_layout = CachedLayout::default();
         }
     }
 }
 
 /// Returns a hash of all inputs of the layout.
-fn source_of(topology: &Topology) -> u64 {
+fn hash_inputs(topology: &Topology) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(&[topology.replica_count]);
     hash.update(&topology.version.to_le_bytes());
@@ -98,34 +108,34 @@ pub(super) struct Layout {
 impl Layout {
     /// Computes the layout for the members that are not leaving.
     pub(super) fn new(topology: &Topology) -> Self {
-        let mut places = if topology.has_even_ranges() {
-            even_places(topology)
+        let mut positions = if topology.has_even_ranges() {
+            even_positions(topology)
         } else {
-            hashed_places(topology)
+            hashed_positions(topology)
         };
         // A member whose replacement was cancelled has the same positions as its intended
         // successor.
-        places.sort_unstable();
+        positions.sort_unstable();
         let staying = topology.members.len() - topology.leaving.len();
         let width = usize::from(topology.replica_count).min(staying);
         let last = SLOT_COUNT - 1;
         let mut layout = Self { runs: Vec::new(), zones: zones_of(topology) };
-        if places.is_empty() {
+        if positions.is_empty() {
             layout.runs.push((last, Replicas::new()));
             return layout;
         }
         // A slot's replicas are chosen starting from the first position at or after its first
         // token.
         let mut next = 0;
-        for start in 0..places.len() {
-            let end = places[start].0.slot().number();
+        for start in 0..positions.len() {
+            let end = positions[start].0.slot().number();
             if end >= next {
-                layout.push(end, choose(topology, &places, start, width));
+                layout.push(end, choose(topology, &positions, start, width));
                 next = end + 1;
             }
         }
         if next <= last {
-            layout.push(last, choose(topology, &places, 0, width));
+            layout.push(last, choose(topology, &positions, 0, width));
         }
         layout
     }
@@ -147,22 +157,22 @@ impl Layout {
 
 /// Returns the hashed ring positions of the members that are not leaving, each with its member's
 /// index.
-fn hashed_places(topology: &Topology) -> Vec<(Token, usize)> {
-    let mut places = Vec::new();
+fn hashed_positions(topology: &Topology) -> Vec<(Token, usize)> {
+    let mut positions = Vec::new();
     for (index, member) in topology.staying() {
         for number in 0..u64::from(member.weight) {
             let mut seed = [0; 16];
             seed[..8].copy_from_slice(&member.place.to_le_bytes());
             seed[8..].copy_from_slice(&number.to_le_bytes());
-            places.push((Token(xxh3_64(&seed)), index));
+            positions.push((Token(xxh3_64(&seed)), index));
         }
     }
-    places
+    positions
 }
 
 /// Returns one evenly spaced ring position per member that is not leaving. The members of each zone
 /// are spread around the ring, because a zone may hold a replica of every slot.
-fn even_places(topology: &Topology) -> Vec<(Token, usize)> {
+fn even_positions(topology: &Topology) -> Vec<(Token, usize)> {
     let mut members: Vec<_> = topology.staying().collect();
     // A replacement inherits its predecessor's seed, and therefore its range.
     members.sort_by_key(|(_, member)| (&member.zone, member.place));
@@ -182,13 +192,18 @@ fn even_places(topology: &Topology) -> Vec<(Token, usize)> {
 }
 
 /// Chooses the replicas for slots whose first ring position is `places[start]`.
-fn choose(topology: &Topology, places: &[(Token, usize)], start: usize, width: usize) -> Replicas {
+fn choose(
+    topology: &Topology,
+    positions: &[(Token, usize)],
+    start: usize,
+    width: usize,
+) -> Replicas {
     let mut order: SmallVec<[usize; 8]> = SmallVec::new();
     let mut chosen: SmallVec<[usize; 5]> = SmallVec::new();
     let staying = topology.members.len() - topology.leaving.len();
     let zone = |index: usize| &topology.members[index].zone;
-    for step in 0..places.len() {
-        let (_, index) = places[(start + step) % places.len()];
+    for step in 0..positions.len() {
+        let (_, index) = positions[(start + step) % positions.len()];
         if order.contains(&index) {
             continue;
         }
@@ -225,40 +240,40 @@ fn zones_of(topology: &Topology) -> Vec<(u16, u64)> {
 
 impl Layout {
     /// Returns true if two members are in the same zone. Members without a zone name never are.
-    fn do_share_zone(&self, one: u16, other: u16) -> bool {
+    fn share_zone(&self, one: u16, other: u16) -> bool {
         let zone = |node: u16| {
-            let at = self.zones.binary_search_by_key(&node, |(its, _)| *its).ok()?;
+            let at = self.zones.binary_search_by_key(&node, |(key, _)| *key).ok()?;
             Some(self.zones[at].1)
         };
-        zone(one).is_some_and(|its| zone(other) == Some(its))
+        zone(one).is_some_and(|key| zone(other) == Some(key))
     }
 
-    /// Returns the next replica set on the way from `present` to `wanted`, with one replica
+    /// Returns the next replica set on the way from `present` to `target`, with one replica
     /// replaced, added or removed. Returns `None` if the target is reached. Single steps keep a
     /// majority of the current set close to a majority of the next set.
-    pub(super) fn step(&self, present: &[u16], wanted: &[NodeId], leaving: &[u16]) -> Option<Set> {
-        let unwanted = || present.iter().copied().filter(|node| !wanted.contains(&NodeId(*node)));
-        let newcomers = || wanted.iter().map(|node| node.0).filter(|node| !present.contains(node));
+    pub(super) fn step(&self, present: &[u16], target: &[NodeId], leaving: &[u16]) -> Option<Set> {
+        let surplus = || present.iter().copied().filter(|node| !target.contains(&NodeId(*node)));
+        let missing = || target.iter().map(|node| node.0).filter(|node| !present.contains(node));
         // Members that are leaving the cluster are removed first.
-        let (comes, goes) = match unwanted().find(|node| leaving.contains(node)) {
-            Some(goes) => {
-                let stays = || present.iter().filter(|node| **node != goes);
-                let is_apart = |node: &u16| stays().all(|it| !self.do_share_zone(*it, *node));
+        let (added, removed) = match surplus().find(|node| leaving.contains(node)) {
+            Some(removed) => {
+                let stays = || present.iter().filter(|node| **node != removed);
+                let is_apart = |node: &u16| stays().all(|it| !self.share_zone(*it, *node));
                 // An over-replicated slot does not need an immediate replacement.
-                let any = newcomers().next().filter(|_| present.len() <= wanted.len());
-                (newcomers().find(is_apart).or(any), Some(goes))
+                let any = missing().next().filter(|_| present.len() <= target.len());
+                (missing().find(is_apart).or(any), Some(removed))
             }
             None => {
-                let comes = newcomers().next();
-                let in_same_zone = |comes| unwanted().find(|node| self.do_share_zone(*node, comes));
-                (comes, comes.and_then(in_same_zone).or_else(|| unwanted().next()))
+                let added = missing().next();
+                let in_same_zone = |added| surplus().find(|node| self.share_zone(*node, added));
+                (added, added.and_then(in_same_zone).or_else(|| surplus().next()))
             }
         };
-        if comes.is_none() && goes.is_none() {
+        if added.is_none() && removed.is_none() {
             return None;
         }
-        let stays = present.iter().copied().filter(|node| Some(*node) != goes);
-        let mut next: Set = stays.chain(comes).collect();
+        let stays = present.iter().copied().filter(|node| Some(*node) != removed);
+        let mut next: Set = stays.chain(added).collect();
         next.sort_unstable();
         // Keep the last replica until another member can take it over.
         if next.is_empty() { None } else { Some(next) }
@@ -278,13 +293,13 @@ mod tests {
     use super::*;
     use crate::wire::{VERSION, VERSION_MIN};
 
-    fn steps(mut present: Vec<u16>, wanted: &[u16], leaving: &[u16]) -> Vec<Vec<u16>> {
+    fn steps(mut present: Vec<u16>, target: &[u16], leaving: &[u16]) -> Vec<Vec<u16>> {
         // The tens digit of a member's number is its zone. Members below 10 have no zone.
         let zones = (10..100).map(|node| (node, u64::from(node / 10))).collect();
         let layout = Layout { runs: Vec::new(), zones };
-        let wanted: Vec<NodeId> = wanted.iter().map(|node| NodeId(*node)).collect();
+        let target: Vec<NodeId> = target.iter().map(|node| NodeId(*node)).collect();
         let mut steps = Vec::new();
-        while let Some(next) = layout.step(&present, &wanted, leaving) {
+        while let Some(next) = layout.step(&present, &target, leaving) {
             assert!(steps.len() < 20, "it comes to an end");
             steps.push(next.to_vec());
             present = next.to_vec();
@@ -449,12 +464,12 @@ mod tests {
     /// All members must compute the same migration steps.
     #[test]
     fn zones_apply_once_all_members_support_them() {
-        let speaks = |version| {
+        let zone_count = |version| {
             let in_zone =
                 |number: u16| Member { zone: format!("z{number}"), version, ..member(number) };
             let first = Topology::first(7, [7; 16], 3, in_zone(1));
             first.after(&Change::Join(in_zone(2))).unwrap().unwrap().layout().zones.len()
         };
-        assert_eq!((speaks(VERSION_MIN), speaks(VERSION_ZONES)), (0, 2));
+        assert_eq!((zone_count(VERSION_MIN), zone_count(VERSION_ZONES)), (0, 2));
     }
 }

@@ -23,18 +23,18 @@ impl Topology {
             Change::Revoke(key) => self.members.iter().find(|member| member.key == *key),
             _ => None,
         };
-        let Some(goes) = member.map(|member| member.node) else { return 0 };
-        if self.gone.contains(&goes) {
+        let Some(departing) = member.map(|member| member.node) else { return 0 };
+        if self.gone.contains(&departing) {
             return 0;
         }
         // A recovering member is missing writes that it acknowledged until it has caught up.
         let is_missing = |node: &u16| {
-            *node == goes || self.gone.contains(node) || self.recovering.contains(node)
+            *node == departing || self.gone.contains(node) || self.recovering.contains(node)
         };
         let (mut first, mut count) = (0, 0);
         for run in &self.slots {
             let missing_count = run.present.iter().filter(|node| is_missing(node)).count();
-            if run.present.contains(&goes) && missing_count * 2 > run.present.len() {
+            if run.present.contains(&departing) && missing_count * 2 > run.present.len() {
                 count += run.last + 1 - first;
             }
             first = run.last + 1;

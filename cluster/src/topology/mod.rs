@@ -142,7 +142,7 @@ pub struct Topology {
     pub version: u16,
     /// See [`Topology::layout`].
     #[rkyv(with = rkyv::with::Skip)]
-    known: layout::CachedLayout,
+    cached_layout: layout::CachedLayout,
 }
 
 /// The bytes are not a valid topology.
@@ -179,7 +179,7 @@ impl Topology {
             collection: Box::new(Collection::new()),
             recovering: Vec::new(),
             revoked: Vec::new(),
-            known: layout::CachedLayout::default(),
+            cached_layout: layout::CachedLayout::default(),
         }
     }
 
@@ -204,9 +204,9 @@ impl Topology {
     /// Returns the member whose name, or whose identity in text form, is `name`.
     #[must_use]
     pub fn find_member(&self, name: &str) -> Option<&Member> {
-        let is_called = |member: &&Member| member.name == name || member.id().to_string() == name;
+        let has_name = |member: &&Member| member.name == name || member.id().to_string() == name;
         // A replacement may have the same name as its predecessor and comes later in the list.
-        self.members.iter().rev().find(is_called)
+        self.members.iter().rev().find(has_name)
     }
 
     /// Returns the member with this number.
@@ -294,21 +294,22 @@ impl Topology {
             && self.members.windows(2).all(|pair| pair[0].node < pair[1].node)
             && self.members.last().is_some_and(|member| member.node < self.next_node)
             && [&self.recovering, &self.leaving, &self.gone].iter().all(|it| {
-                it.is_sorted_by(|one, next| one < next) && it.iter().all(|node| self.has(*node))
+                it.is_sorted_by(|one, next| one < next)
+                    && it.iter().all(|node| self.has_node(*node))
             })
             && self.revoked.len() <= REVOKED_COUNT_MAX
             && self.revoked.is_sorted_by(|one, next| one < next)
-            && self.collection.is_valid(|node| self.has(node))
+            && self.collection.is_valid(|node| self.has_node(node))
             && self.slots.last().is_some_and(|run| run.last == SLOT_COUNT - 1)
             && self.slots.is_sorted_by(|one, next| one.last < next.last)
-            && self.slots.iter().all(|run| run.is_valid(self.epoch, |node| self.has(node)))
+            && self.slots.iter().all(|run| run.is_valid(self.epoch, |node| self.has_node(node)))
             && are_distinct(self.members.iter().map(|member| member.id))
             && are_distinct(self.members.iter().map(|member| member.address))
     }
 }
 
 impl Topology {
-    fn has(&self, node: u16) -> bool {
+    fn has_node(&self, node: u16) -> bool {
         self.by_node(NodeId(node)).is_some()
     }
 }

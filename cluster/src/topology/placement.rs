@@ -33,10 +33,10 @@ impl Placement {
         let (mut first, mut runs) = (0, Vec::with_capacity(SLOT_COUNT.into()));
         for run in &topology.slots {
             while first <= run.last {
-                let (end, wanted) = layout.run(Slot::new(first).expect("the slot is valid"));
+                let (end, target) = layout.run(Slot::new(first).expect("the slot is valid"));
                 let last = Slot::new(end.min(run.last)).expect("the slot is valid");
                 first = last.number() + 1;
-                let set = set_of(run, wanted);
+                let set = set_of(run, target);
                 if sets.last() == Some(&set) {
                     *ends.last_mut().expect("each set has a last slot") = last.last();
                 } else {
@@ -117,19 +117,19 @@ impl Placement {
     #[must_use]
     pub fn share(&self, node: NodeId) -> f64 {
         let runs = self.runs(Token::MIN, Token::MAX);
-        let own = runs.filter(|(token, _)| self.replicas(*token).contains(&node));
-        let slot_count: u16 = own.map(|(_, slot_count)| slot_count).sum();
+        let replicated = runs.filter(|(token, _)| self.replicas(*token).contains(&node));
+        let slot_count: u16 = replicated.map(|(_, slot_count)| slot_count).sum();
         f64::from(slot_count) / f64::from(SLOT_COUNT)
     }
 }
 
 /// Returns a run's replicas in the layout's preference order, which spreads the proposer role
 /// across members.
-fn set_of(run: &Run, wanted: &[NodeId]) -> ReplicaSet {
+fn set_of(run: &Run, target: &[NodeId]) -> ReplicaSet {
     let in_order = |set: &[u16]| {
         let is_in = |node: &&NodeId| set.contains(&node.0);
-        let first = wanted.iter().filter(is_in).copied();
-        let others = set.iter().map(|node| NodeId(*node)).filter(|node| !wanted.contains(node));
+        let first = target.iter().filter(is_in).copied();
+        let others = set.iter().map(|node| NodeId(*node)).filter(|node| !target.contains(node));
         first.chain(others).collect::<Replicas>()
     };
     let present = in_order(&run.present);

@@ -51,8 +51,8 @@ impl ReplicaSet {
     /// Panics if the two sets together have more than [`REPLICA_COUNT_MAX`] replicas.
     #[must_use]
     pub fn moving(present: &[NodeId], next: &[NodeId], since: u64) -> Self {
-        let newcomers = next.iter().filter(|node| !present.contains(node));
-        let nodes: Replicas = present.iter().chain(newcomers).copied().collect();
+        let added = next.iter().filter(|node| !present.contains(node));
+        let nodes: Replicas = present.iter().chain(added).copied().collect();
         assert!(nodes.len() <= REPLICA_COUNT_MAX, "a slot has at most REPLICA_COUNT_MAX replicas");
         let bit = |(at, node): (usize, &NodeId)| u32::from(next.contains(node)) << at;
         let next = nodes.iter().enumerate().map(bit).sum();

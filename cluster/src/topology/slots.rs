@@ -89,22 +89,22 @@ impl Run {
         !self.next.is_empty()
     }
 
-    /// Returns true if the migration in progress already leads towards `wanted`, so that its
+    /// Returns true if the migration in progress already leads towards `target`, so that its
     /// progress can be kept. Returns false if all members of the next set are `gone`, because none
     /// of them would ever backfill the slots.
-    fn is_migrating_to(&self, wanted: &[NodeId], gone: &[u16]) -> bool {
-        let is_wanted = |node: &u16| wanted.contains(&NodeId(*node));
-        let mut come = self.next.iter().filter(|node| !self.present.contains(node));
-        let mut go = self.present.iter().filter(|node| !self.next.contains(node));
-        let is_there = self.next.iter().any(|node| !gone.contains(node));
-        is_there && come.all(is_wanted) && !go.any(is_wanted)
+    fn is_migrating_to(&self, target: &[NodeId], gone: &[u16]) -> bool {
+        let is_target = |node: &u16| target.contains(&NodeId(*node));
+        let mut added = self.next.iter().filter(|node| !self.present.contains(node));
+        let mut dropped = self.present.iter().filter(|node| !self.next.contains(node));
+        let has_survivor = self.next.iter().any(|node| !gone.contains(node));
+        has_survivor && added.all(is_target) && !dropped.any(is_target)
     }
 
     /// Returns true if this member is responsible for backfilling the slots. That applies to new
     /// members or, if none is added, to the remaining ones.
     fn is_filled_by(&self, node: u16) -> bool {
-        let nobody_comes = self.next.iter().all(|it| self.present.contains(it));
-        self.next.contains(&node) && (nobody_comes || !self.present.contains(&node))
+        let adds_nobody = self.next.iter().all(|it| self.present.contains(it));
+        self.next.contains(&node) && (adds_nobody || !self.present.contains(&node))
     }
 
     /// Returns true if this member has yet to backfill the slots.
@@ -117,11 +117,11 @@ impl Run {
     /// remaining ones must have backfilled, because a departing member may be part of the quorum of
     /// an acknowledged write (seed 0x5a0bbd).
     fn is_filled(&self) -> bool {
-        let mut come = self.next.iter().filter(|node| !self.present.contains(node)).peekable();
-        if come.peek().is_none() {
+        let mut added = self.next.iter().filter(|node| !self.present.contains(node)).peekable();
+        if added.peek().is_none() {
             return self.filled.len() > self.next.len() / 2;
         }
-        come.all(|node| self.filled.contains(node))
+        added.all(|node| self.filled.contains(node))
     }
 
     fn is_same(&self, other: &Self) -> bool {
@@ -157,9 +157,9 @@ fn rebuild(topology: &mut Topology, layout: &Layout, change: impl Fn(&mut Run, u
     let mut first = 0;
     for (index, run) in topology.slots.iter().enumerate() {
         while first <= run.last {
-            let (end, wanted) = layout.run(Slot::new(first).expect("the slot is valid"));
+            let (end, target) = layout.run(Slot::new(first).expect("the slot is valid"));
             let mut piece = Run { last: end.min(run.last), ..run.clone() };
-            change(&mut piece, index, wanted);
+            change(&mut piece, index, target);
             first = piece.last + 1;
             push(&mut runs, piece);
         }
@@ -169,18 +169,18 @@ fn rebuild(topology: &mut Topology, layout: &Layout, change: impl Fn(&mut Run, u
 
 /// Starts the next migration step towards the layout, in the topology's epoch. `renewed` lists the
 /// members with a new store, which invalidates earlier requests to them.
-pub(super) fn plan(topology: &mut Topology, renewed: &[u16], clears: bool) {
+pub(super) fn plan(topology: &mut Topology, renewed: &[u16], is_flush: bool) {
     let layout = topology.layout();
     let (epoch, leaving) = (topology.epoch, topology.leaving.clone());
     let gone = topology.gone.clone();
-    rebuild(topology, &layout, |run, _, wanted| {
-        let next = if run.is_migrating_to(wanted, &gone) {
+    rebuild(topology, &layout, |run, _, target| {
+        let next = if run.is_migrating_to(target, &gone) {
             run.next.clone()
         } else {
-            layout.step(&run.present, wanted, &leaving).unwrap_or_default()
+            layout.step(&run.present, target, &leaving).unwrap_or_default()
         };
         let is_renewed = renewed.iter().any(|it| run.present.contains(it) || run.next.contains(it));
-        if run.next != next || is_renewed || clears {
+        if run.next != next || is_renewed || is_flush {
             (run.next, run.since) = (next, epoch);
             run.filled.clear();
         }
@@ -193,19 +193,19 @@ pub(super) fn fill(topology: &mut Topology, filled: &[(u16, Filled)]) {
     let layout = topology.layout();
     let (epoch, leaving) = (topology.epoch, topology.leaving.clone());
     // A backfilled range may start or end inside a run.
-    cut(topology, filled);
+    split_runs(topology, filled);
     let backfilled = backfilled_by(topology, filled);
-    rebuild(topology, &layout, |run, index, wanted| {
-        let known_count = run.filled.len();
+    rebuild(topology, &layout, |run, index, target| {
+        let previous_count = run.filled.len();
         for node in &backfilled[index] {
             if run.waits_for(*node) {
                 run.filled.push(*node);
             }
         }
         run.filled.sort_unstable();
-        if run.filled.len() > known_count && run.is_filled() {
+        if run.filled.len() > previous_count && run.is_filled() {
             run.present = std::mem::take(&mut run.next);
-            run.next = layout.step(&run.present, wanted, &leaving).unwrap_or_default();
+            run.next = layout.step(&run.present, target, &leaving).unwrap_or_default();
             run.filled.clear();
             run.since = epoch;
         }
@@ -228,7 +228,7 @@ fn backfilled_by(topology: &Topology, filled: &[(u16, Filled)]) -> Vec<Set> {
 }
 
 /// Splits runs at the boundaries of `ranges`.
-fn cut(topology: &mut Topology, ranges: &[(u16, Filled)]) {
+fn split_runs(topology: &mut Topology, ranges: &[(u16, Filled)]) {
     let mut ends: Vec<u16> = ranges.iter().map(|(_, it)| it.last).collect();
     ends.extend(ranges.iter().filter_map(|(_, it)| it.first.checked_sub(1)));
     ends.sort_unstable();
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn slot_keeps_its_destination_while_wanted() {
         let moves = run(&[1, 2, 3], &[2, 3, 4], &[]);
-        let is_migrating_to = |wanted: [u16; 3]| moves.is_migrating_to(&wanted.map(NodeId), &[]);
+        let is_migrating_to = |target: [u16; 3]| moves.is_migrating_to(&target.map(NodeId), &[]);
         assert!(is_migrating_to([4, 2, 3]));
         assert!(is_migrating_to([5, 4, 2]), "there are more steps to come");
         assert!(!is_migrating_to([1, 4, 2]), "who goes is wanted again");

@@ -90,7 +90,7 @@ pub enum CallReply {
     Repair(u64, Vec<String>),
 }
 
-macro_rules! bytes_of {
+macro_rules! impl_codec {
     ($($type:ty),*) => {$(
         impl $type {
             /// Serializes the message with its call ID.
@@ -117,7 +117,7 @@ macro_rules! bytes_of {
     )*};
 }
 
-bytes_of!(Call, CallReply);
+impl_codec!(Call, CallReply);
 
 #[cfg(test)]
 mod tests {
@@ -143,8 +143,8 @@ mod tests {
         let range = CallReply::Range(vec![b"a".to_vec()], Some(b"b".to_vec()));
         let report = Report { troubles: vec!["why".to_owned()], ..Report::default() };
         let others = [CallReply::Unordered, CallReply::NotServing, CallReply::Report(report)];
-        for answer in [keys, count, is, failed, path, range].into_iter().chain(others) {
-            assert_eq!(CallReply::decode(&answer.encode(u64::MAX)), Ok((u64::MAX, answer)));
+        for reply in [keys, count, is, failed, path, range].into_iter().chain(others) {
+            assert_eq!(CallReply::decode(&reply.encode(u64::MAX)), Ok((u64::MAX, reply)));
         }
     }
 }

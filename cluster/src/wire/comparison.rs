@@ -27,12 +27,12 @@ pub struct ComparisonRequest {
     /// Records up to this timestamp are ignored.
     pub newer_than: Timestamp,
     /// Summary of the requester's records in the range.
-    pub own: Own,
+    pub own: Summary,
 }
 
 /// A summary of the requester's records in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Own {
+pub enum Summary {
     /// A digest. The peer replies whether its own digest is equal.
     Digest(Digest),
     /// All versions in token order. The peer replies with the records that the requester is
@@ -60,7 +60,7 @@ pub struct Records<'a> {
     pub next: Option<Token>,
     /// The requester's versions that were deleted everywhere and whose tombstones are already
     /// purged.
-    gone: &'a [[u8; GONE_BYTES]],
+    gone: &'a [[u8; DELETED_BYTES]],
     /// Length-prefixed serialized mutations.
     bytes: &'a [u8],
 }
@@ -91,7 +91,7 @@ const TOO_MANY: u8 = 2;
 const RECORDS: u8 = 3;
 const DIGEST_BYTES: usize = 16;
 /// Size of one deleted version: token, timestamp and node.
-const GONE_BYTES: usize = 18;
+const DELETED_BYTES: usize = 18;
 
 /// The bytes are not a valid anti-entropy request or reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -103,8 +103,8 @@ impl ComparisonRequest {
     #[must_use]
     pub fn encode(&self) -> AlignedVec {
         let own = match &self.own {
-            Own::Digest(digest) => Body::Digest(digest.count, digest.sum),
-            Own::Versions(versions) => Body::Versions(versions.iter().map(known).collect()),
+            Summary::Digest(digest) => Body::Digest(digest.count, digest.sum),
+            Summary::Versions(versions) => Body::Versions(versions.iter().map(known).collect()),
         };
         let (last, newer_than) = (self.stretch.last.0, self.newer_than.0);
         let body = RequestBody { last, newer_than, own };
@@ -125,11 +125,11 @@ impl ComparisonRequest {
         let body: RequestBody =
             rkyv::from_bytes::<_, rancor::Error>(&value).map_err(|_| DecodeError)?;
         let own = match body.own {
-            Body::Digest(count, sum) => Own::Digest(Digest { count, sum }),
+            Body::Digest(count, sum) => Summary::Digest(Digest { count, sum }),
             Body::Versions(versions) if versions.len() > NEWER_COUNT_MAX => {
                 return Err(DecodeError);
             }
-            Body::Versions(versions) => Own::Versions(versions.iter().map(version).collect()),
+            Body::Versions(versions) => Summary::Versions(versions.iter().map(version).collect()),
         };
         let stretch = Stretch::new(first, Token(body.last)).ok_or(DecodeError)?;
         Ok(Self { stretch, newer_than: Timestamp(body.newer_than), own })
@@ -152,11 +152,11 @@ fn version(known: &WireRecord) -> (Token, Version) {
 }
 
 /// Placeholder version for the carrier mutation, because every valid record has a nonzero version.
-const WRITTEN: Version = Version { timestamp: Timestamp(1), node: NodeId(0) };
+const CARRIER_VERSION: Version = Version { timestamp: Timestamp(1), node: NodeId(0) };
 
 fn encode(first: Token, value: &[u8]) -> AlignedVec {
     let key = first.0.to_be_bytes();
-    mutation::encode(&Mutation::new(&key, Some(value), WRITTEN))
+    mutation::encode(&Mutation::new(&key, Some(value), CARRIER_VERSION))
 }
 
 /// Builds the reply to an anti-entropy request.
@@ -173,9 +173,9 @@ impl ComparisonReplyWriter {
     ///
     /// Panics if given records, which must be added one by one, or the wrong number of subranges.
     #[must_use]
-    pub fn digests(answer: &ComparisonReply<'_>) -> Self {
+    pub fn digests(reply: &ComparisonReply<'_>) -> Self {
         let mut value = Vec::new();
-        match answer {
+        match reply {
             ComparisonReply::Same => value.push(SAME),
             ComparisonReply::TooMany => value.push(TOO_MANY),
             ComparisonReply::Parts(parts) => {
@@ -261,7 +261,7 @@ impl<'a> ComparisonReply<'a> {
                 let (next, rest) = rest.split_first_chunk::<8>().ok_or(DecodeError)?;
                 let next = u64::from_le_bytes(*next);
                 let (count, rest) = rest.split_first().ok_or(DecodeError)?;
-                let gone = rest.split_at_checked(usize::from(*count) * GONE_BYTES);
+                let gone = rest.split_at_checked(usize::from(*count) * DELETED_BYTES);
                 let (gone, bytes) = gone.ok_or(DecodeError)?;
                 let (gone, _) = gone.as_chunks();
                 Ok(Self::Records(Records { next: (next != 0).then_some(Token(next)), gone, bytes }))
@@ -278,7 +278,7 @@ fn digest(bytes: &[u8; DIGEST_BYTES]) -> Digest {
     Digest { count: number(count), sum: number(sum) }
 }
 
-fn gone(bytes: &[u8; GONE_BYTES]) -> (Token, Version) {
+fn gone(bytes: &[u8; DELETED_BYTES]) -> (Token, Version) {
     let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight"));
     let node = NodeId(u16::from_le_bytes([bytes[16], bytes[17]]));
     (Token(number(0)), Version { timestamp: Timestamp(number(8)), node })
@@ -333,15 +333,15 @@ mod tests {
 
     #[test]
     fn requests_round_trip_and_limit_version_count() {
-        let digest = Own::Digest(Digest { count: 3, sum: u64::MAX });
-        for own in [digest, Own::Versions(versions(0)), Own::Versions(versions(9))] {
-            let question = ComparisonRequest { stretch: stretch(), newer_than: Timestamp(7), own };
-            let bytes = question.encode();
+        let digest = Summary::Digest(Digest { count: 3, sum: u64::MAX });
+        for own in [digest, Summary::Versions(versions(0)), Summary::Versions(versions(9))] {
+            let request = ComparisonRequest { stretch: stretch(), newer_than: Timestamp(7), own };
+            let bytes = request.encode();
             let mutation = mutation::access(&bytes).unwrap();
             assert_eq!(first_token(&mutation), Some(Token(5)));
-            assert_eq!(ComparisonRequest::decode(&mutation), Ok(question));
+            assert_eq!(ComparisonRequest::decode(&mutation), Ok(request));
         }
-        let own = Own::Versions(versions(NEWER_COUNT_MAX as u64 + 1));
+        let own = Summary::Versions(versions(NEWER_COUNT_MAX as u64 + 1));
         let bytes =
             ComparisonRequest { stretch: stretch(), newer_than: Timestamp(7), own }.encode();
         assert_eq!(ComparisonRequest::decode(&mutation::access(&bytes).unwrap()), Err(DecodeError));
@@ -350,14 +350,14 @@ mod tests {
     #[test]
     fn replies_round_trip() {
         let parts = vec![Digest { count: 1, sum: 2 }; PART_COUNT];
-        for answer in
+        for reply in
             [ComparisonReply::Same, ComparisonReply::TooMany, ComparisonReply::Parts(parts)]
         {
-            let bytes = ComparisonReplyWriter::digests(&answer).finish(None);
-            assert_eq!(ComparisonReply::decode(&mutation::access(&bytes).unwrap()), Ok(answer));
+            let bytes = ComparisonReplyWriter::digests(&reply).finish(None);
+            assert_eq!(ComparisonReply::decode(&mutation::access(&bytes).unwrap()), Ok(reply));
         }
         let mut writer = ComparisonReplyWriter::records(&versions(2));
-        let record = |key| Mutation::new(key, Some(b"v"), WRITTEN);
+        let record = |key| Mutation::new(key, Some(b"v"), CARRIER_VERSION);
         writer.push(&record(b"a"));
         writer.push(&record(b"bc"));
         let bytes = writer.finish(Some(Token(9)));
@@ -377,7 +377,7 @@ mod tests {
         fn arbitrary_bytes_are_read_without_a_panic(key: Vec<u8>, value: Vec<u8>, kind in 0_u8..5) {
             let value: Vec<u8> = std::iter::once(kind).chain(value).collect();
             let mutation =
-                Mutation::new(&key, Some(&value), WRITTEN);
+                Mutation::new(&key, Some(&value), CARRIER_VERSION);
             drop(ComparisonRequest::decode(&mutation));
             if let Ok(ComparisonReply::Records(records)) = ComparisonReply::decode(&mutation) {
                 prop_assert!(records.iter().count() <= value.len());

@@ -31,7 +31,7 @@ pub const PRE_AUTH_BODY_BYTES_MAX: usize = 4 << 10;
 
 const MAGIC: [u8; 4] = *b"GKVF";
 const FORMAT: u8 = 1;
-const CHECK_AT: usize = 32;
+const CHECK_OFFSET: usize = 32;
 const CHECK_BYTES: usize = 16;
 /// Alignment of frames, and therefore of their bodies.
 const ALIGNMENT: usize = 16;
@@ -40,7 +40,7 @@ const ALIGNMENT: usize = 16;
 const IDLE_BYTES_MAX: usize = 1 << 20;
 const IDLE_BYTES: usize = 64 << 10;
 
-const _: () = assert!(CHECK_AT + CHECK_BYTES == HEADER_BYTES);
+const _: () = assert!(CHECK_OFFSET + CHECK_BYTES == HEADER_BYTES);
 const _: () = assert!(HEADER_BYTES.is_multiple_of(ALIGNMENT));
 
 /// The kind of a frame's body.
@@ -188,8 +188,8 @@ impl FrameWriter {
         header[8..12].copy_from_slice(&len.to_le_bytes());
         header[16..24].copy_from_slice(&wall_ms.to_le_bytes());
         header[24..32].copy_from_slice(&self.counter.to_le_bytes());
-        let check = self.seal.check(&header[..CHECK_AT], body);
-        header[CHECK_AT..].copy_from_slice(&check);
+        let check = self.seal.check(&header[..CHECK_OFFSET], body);
+        header[CHECK_OFFSET..].copy_from_slice(&check);
         self.counter += 1;
         out.resize(start + padded(out.len() - start), 0);
     }
@@ -204,7 +204,7 @@ pub struct FrameReader {
     /// Offset of the first unread frame.
     start: usize,
     /// Recent peak of the buffered bytes.
-    usual_bytes: usize,
+    peak_bytes: usize,
 }
 
 impl Default for FrameReader {
@@ -215,7 +215,7 @@ impl Default for FrameReader {
             body_bytes_max: PRE_AUTH_BODY_BYTES_MAX,
             buffer: AlignedVec::new(),
             start: 0,
-            usual_bytes: 0,
+            peak_bytes: 0,
         }
     }
 }
@@ -238,14 +238,14 @@ impl FrameReader {
             self.start = 0;
         }
         if self.buffer.is_empty() {
-            self.usual_bytes -= self.usual_bytes / 16;
-            let is_much = self.buffer.capacity() > IDLE_BYTES.max(self.usual_bytes * 4);
-            if is_much || self.buffer.capacity() > IDLE_BYTES_MAX {
+            self.peak_bytes -= self.peak_bytes / 16;
+            let is_oversized = self.buffer.capacity() > IDLE_BYTES.max(self.peak_bytes * 4);
+            if is_oversized || self.buffer.capacity() > IDLE_BYTES_MAX {
                 self.buffer = AlignedVec::new();
             }
         }
         self.buffer.extend_from_slice(bytes);
-        self.usual_bytes = self.usual_bytes.max(self.buffer.len());
+        self.peak_bytes = self.peak_bytes.max(self.buffer.len());
     }
 
     /// Returns the buffer capacity in bytes.
@@ -262,8 +262,8 @@ impl FrameReader {
     pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>, FrameError> {
         let rest = &self.buffer[self.start..];
         let Some(header) = rest.get(..HEADER_BYTES) else {
-            let known = rest.len().min(MAGIC.len());
-            return if rest[..known] == MAGIC[..known] {
+            let prefix_len = rest.len().min(MAGIC.len());
+            return if rest[..prefix_len] == MAGIC[..prefix_len] {
                 Ok(None)
             } else {
                 Err(FrameError::NotAFrame)
@@ -293,7 +293,9 @@ impl FrameReader {
         if counter != self.counter {
             return Err(FrameError::OutOfOrder);
         }
-        if self.seal.check(&header[..CHECK_AT], &rest[HEADER_BYTES..end]) != header[CHECK_AT..] {
+        if self.seal.check(&header[..CHECK_OFFSET], &rest[HEADER_BYTES..end])
+            != header[CHECK_OFFSET..]
+        {
             return Err(FrameError::Damaged);
         }
         self.counter += 1;

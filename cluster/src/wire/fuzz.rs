@@ -23,10 +23,10 @@ fn samples() -> Vec<Vec<u8>> {
 
 /// Decodes a mutation as each payload that a message can carry in it.
 fn compare(mutation: &Mutation<'_>) {
-    if let Ok(question) = ComparisonRequest::decode(mutation) {
-        let again = question.encode();
+    if let Ok(request) = ComparisonRequest::decode(mutation) {
+        let again = request.encode();
         let again = mutation::access(&again).expect("it was just written");
-        assert_eq!(ComparisonRequest::decode(&again).as_ref(), Ok(&question));
+        assert_eq!(ComparisonRequest::decode(&again).as_ref(), Ok(&request));
     }
     let _ = ComparisonReply::decode(mutation);
 }

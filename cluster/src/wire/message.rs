@@ -213,7 +213,7 @@ pub enum ReplyKind {
     /// The accompanying mutation is an [anti-entropy reply](super::comparison::ComparisonReply).
     Compared {
         /// True if the replica is known to hold every write that it acknowledged in the range.
-        is_whole: bool,
+        is_complete: bool,
     },
     /// Like [`ReplyKind::Promised`], but the record's value is omitted.
     PromisedBrief {
@@ -254,9 +254,9 @@ const ALIGNMENT: usize = 8;
 
 /// Appends a request to a frame body. The length of `body` is a multiple of 8 before and after the
 /// call. `mutation` is serialized (see [`mutation::encode`]).
-pub fn push_request(ask: PeerRequest, mutation: &[u8], body: &mut Vec<u8>) {
+pub fn push_request(header: PeerRequest, mutation: &[u8], body: &mut Vec<u8>) {
     assert!(!mutation.is_empty(), "a request has a key");
-    push(Head::PeerRequest(ask), mutation, body);
+    push(Head::PeerRequest(header), mutation, body);
 }
 
 /// Appends a reply to a frame body, like [`push_request`]. An empty `record` means no record.
@@ -326,16 +326,16 @@ fn read_one<'a>(rest: &mut &'a [u8]) -> Result<Message<'a>, DecodeError> {
     };
     *rest = after;
     let reply = match head {
-        Head::PeerRequest(ask) => {
-            return mutation.map(|it| Message::PeerRequest(ask, it)).ok_or(DecodeError);
+        Head::PeerRequest(header) => {
+            return mutation.map(|it| Message::PeerRequest(header, it)).ok_or(DecodeError);
         }
         Head::Reply(reply) => reply,
         Head::LeasedReply(holder, left_ms, reply) => {
             Reply { lease: Some(Lease { holder: NodeId(holder), left_ms }), ..reply }
         }
     };
-    let is_possible = is_plausible_reply(reply.kind, mutation.as_ref());
-    if is_possible { Ok(Message::Reply(reply, mutation)) } else { Err(DecodeError) }
+    let is_plausible = is_plausible_reply(reply.kind, mutation.as_ref());
+    if is_plausible { Ok(Message::Reply(reply, mutation)) } else { Err(DecodeError) }
 }
 
 /// Returns true if a correct replica could have sent this reply: an absent record always has
@@ -388,7 +388,7 @@ mod tests {
             PeerRequestKind::AcceptDelta,
             PeerRequestKind::ReadForLease,
         ];
-        let asks = kinds.map(|kind| Head::PeerRequest(PeerRequest { request, epoch, kind }));
+        let requests = kinds.map(|kind| Head::PeerRequest(PeerRequest { request, epoch, kind }));
         let kinds = [
             ReplyKind::Written { replaced: true },
             ReplyKind::Found { is_in_order: false },
@@ -398,13 +398,13 @@ mod tests {
             ReplyKind::Refused { epoch: 9, reason: Reason::Frozen },
             ReplyKind::Clock,
             ReplyKind::StoredWatermark { mark: Stamp(8, 3) },
-            ReplyKind::Compared { is_whole: true },
+            ReplyKind::Compared { is_complete: true },
             ReplyKind::PromisedBrief { is_in_order: true },
             ReplyKind::BaseMissing,
         ];
         let replies = kinds.map(|kind| Head::Reply(Reply::new(request, kind)));
         let leased = Head::LeasedReply(3, 500, Reply::new(request, ReplyKind::Accepted));
-        asks.into_iter().chain(replies).chain([leased]).collect()
+        requests.into_iter().chain(replies).chain([leased]).collect()
     }
 
     #[test]
@@ -415,9 +415,9 @@ mod tests {
         let (mut body, mut expected) = (Vec::new(), Vec::new());
         for (number, head) in heads().into_iter().enumerate() {
             match head {
-                Head::PeerRequest(ask) => {
-                    push_request(ask, &mutation::encode(&mutation), &mut body);
-                    expected.push(Message::PeerRequest(ask, mutation));
+                Head::PeerRequest(header) => {
+                    push_request(header, &mutation::encode(&mutation), &mut body);
+                    expected.push(Message::PeerRequest(header, mutation));
                 }
                 Head::Reply(reply) => {
                     let omits_record = is_plausible_reply(reply.kind, None) && number % 2 == 0;

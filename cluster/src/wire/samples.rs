@@ -9,7 +9,7 @@ use std::fmt::Write;
 
 use super::call::{Call, CallReply, ClientFamily, Report};
 use super::command::{Command, CommandReply, End};
-use super::comparison::{ComparisonReply, ComparisonReplyWriter, ComparisonRequest, Own};
+use super::comparison::{ComparisonReply, ComparisonReplyWriter, ComparisonRequest, Summary};
 use super::frame::{FrameWriter, Kind};
 use super::message::{
     Lease, PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind, push_reply, push_request,
@@ -79,7 +79,7 @@ fn requests() -> Vec<Request> {
     ]
 }
 
-fn answers() -> Vec<Response> {
+fn responses() -> Vec<Response> {
     let (voter, ballot, accepted) = (8, BALLOT, Some((BALLOT, Change::Nothing)));
     vec![
         Response::Update(TopologyUpdate::Nothing),
@@ -92,7 +92,7 @@ fn answers() -> Vec<Response> {
     ]
 }
 
-fn asks() -> Vec<Vec<u8>> {
+fn peer_requests() -> Vec<Vec<u8>> {
     let (value, expires_at) = (Some(&b"value"[..]), Some(WallTime::from_millis(5)));
     let mutation = Mutation::new(b"key", value, VERSION_7).with_expiry(expires_at);
     let mutation = mutation::encode(&mutation);
@@ -135,7 +135,7 @@ fn replies() -> Vec<Vec<u8>> {
         ReplyKind::Refused { epoch: 5, reason: Reason::Overloaded },
         ReplyKind::Clock,
         ReplyKind::StoredWatermark { mark: stamp() },
-        ReplyKind::Compared { is_whole: true },
+        ReplyKind::Compared { is_complete: true },
         ReplyKind::PromisedBrief { is_in_order: true },
         ReplyKind::BaseMissing,
     ];
@@ -154,8 +154,8 @@ fn comparisons() -> Vec<Vec<u8>> {
     let mut records = ComparisonReplyWriter::records(&[(Token(5), VERSION_7)]);
     records.push(&Mutation::new(b"key", None, VERSION_7));
     vec![
-        ask(Own::Digest(digest)),
-        ask(Own::Versions(vec![(Token(5), VERSION_7)])),
+        ask(Summary::Digest(digest)),
+        ask(Summary::Versions(vec![(Token(5), VERSION_7)])),
         ComparisonReplyWriter::digests(&ComparisonReply::Same).finish(None).to_vec(),
         ComparisonReplyWriter::digests(&ComparisonReply::TooMany).finish(None).to_vec(),
         ComparisonReplyWriter::digests(&ComparisonReply::Parts(vec![digest; PART_COUNT]))
@@ -192,7 +192,7 @@ fn calls() -> Vec<Vec<u8>> {
         Call::Snapshot { name: "name".to_owned(), cut: 4 },
         Call::SnapshotTaken("name".to_owned()),
     ];
-    let answers = [
+    let responses = [
         CallReply::Keys(vec![b"key".to_vec()], Some(3)),
         CallReply::Count(4),
         CallReply::Is(true),
@@ -200,8 +200,8 @@ fn calls() -> Vec<Vec<u8>> {
         CallReply::NotServing,
         CallReply::Failed("why".to_owned()),
     ];
-    let answers = answers.iter().map(|it| it.encode(6));
-    calls.iter().map(|it| it.encode(6)).chain(answers).collect()
+    let responses = responses.iter().map(|it| it.encode(6));
+    calls.iter().map(|it| it.encode(6)).chain(responses).collect()
 }
 
 /// Returns the messages added in version 12.
@@ -227,8 +227,8 @@ fn samples() -> String {
         ("frame", vec![frame]),
         ("kept", vec![durable_state_of(&topology())]),
         ("request", requests().iter().map(Request::encode).collect()),
-        ("answer", answers().iter().map(Response::encode).collect()),
-        ("ask", asks()),
+        ("answer", responses().iter().map(Response::encode).collect()),
+        ("ask", peer_requests()),
         ("reply", replies()),
         ("comparison", comparisons()),
         ("command", commands()),
@@ -255,11 +255,11 @@ fn encodings_match_golden_samples() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/wire/samples.txt");
         return std::fs::write(path, samples).unwrap();
     }
-    let known = include_str!("samples.txt");
-    for (known, now) in known.lines().zip(samples.lines()) {
-        assert!(known == now, "other nodes misread it:\n{known}\n{now}");
+    let golden = include_str!("samples.txt");
+    for (golden, now) in golden.lines().zip(samples.lines()) {
+        assert!(golden == now, "other nodes misread it:\n{golden}\n{now}");
     }
-    assert_eq!(known.lines().count(), samples.lines().count(), "run it with UPDATE_SAMPLES=1");
+    assert_eq!(golden.lines().count(), samples.lines().count(), "run it with UPDATE_SAMPLES=1");
 }
 
 /// Messages written by one version must be readable by the others.
@@ -268,7 +268,7 @@ fn samples_are_read_by_every_version() {
     for request in requests() {
         assert_eq!(Request::decode(&request.encode()).as_ref(), Ok(&request));
     }
-    for answer in answers() {
+    for answer in responses() {
         assert_eq!(Response::decode(&answer.encode()).as_ref(), Ok(&answer));
     }
 }

@@ -9,10 +9,10 @@ use std::time::Duration;
 use crate::clock::Clock;
 
 /// Divisor of the core's limit for client state that gives the limit for one connection.
-/// [`USER_PART`] does the same for all connections of a restricted user. Together they keep one
+/// [`USER_DIVISOR`] does the same for all connections of a restricted user. Together they keep one
 /// connection or user from starving the others.
-const CONNECTION_PART: usize = 8;
-const USER_PART: usize = 2;
+const CONNECTION_DIVISOR: usize = 8;
+const USER_DIVISOR: usize = 2;
 
 /// Approximate overhead of one entry in bytes, excluding its key or name.
 pub const ENTRY_BYTES: usize = 64;
@@ -37,16 +37,16 @@ impl Account {
     ///
     /// Panics if `bytes` exceeds the total.
     pub(crate) fn subtract(&self, bytes: usize) {
-        let left = self.0.get().checked_sub(bytes);
-        self.0.set(left.expect("the account covers its charges"));
+        let remaining = self.0.get().checked_sub(bytes);
+        self.0.set(remaining.expect("the account covers its charges"));
     }
 
-    /// Changes one contribution to the total from `before` to `after`.
+    /// Changes one contribution to the total from `previous` to `current`.
     #[inline]
-    pub(crate) fn replace(&self, before: usize, after: usize) {
-        if before != after {
-            self.subtract(before);
-            self.add(after);
+    pub(crate) fn replace(&self, previous: usize, current: usize) {
+        if previous != current {
+            self.subtract(previous);
+            self.add(current);
         }
     }
 
@@ -94,8 +94,8 @@ impl WorkBudget {
     }
 
     /// Adds timed work, counting one nanosecond as one byte.
-    pub fn add_time(&self, took: Duration) {
-        self.spent.add(usize::try_from(took.as_nanos()).unwrap_or(usize::MAX));
+    pub fn add_time(&self, elapsed: Duration) {
+        self.spent.add(usize::try_from(elapsed.as_nanos()).unwrap_or(usize::MAX));
     }
 
     #[inline]
@@ -123,17 +123,17 @@ impl Unread {
         self.all.bytes()
     }
 
-    /// Changes one client's unread bytes from `before` to `after`.
+    /// Changes one client's unread bytes from `previous` to `current`.
     #[inline]
-    pub fn replace(&self, before: usize, after: usize) {
-        self.all.replace(before, after);
-        self.client_count.replace(usize::from(before > 0), usize::from(after > 0));
+    pub fn replace(&self, previous: usize, current: usize) {
+        self.all.replace(previous, current);
+        self.client_count.replace(usize::from(previous > 0), usize::from(current > 0));
     }
 
-    /// Returns true if a client with `own_bytes` unread must be paused: the total has reached
+    /// Returns true if a client with `client_bytes` unread must be paused: the total has reached
     /// `limit` and the client exceeds an equal share of it.
-    pub fn must_pause(&self, own_bytes: usize, limit: usize) -> bool {
-        self.bytes() >= limit && own_bytes > limit / self.client_count.bytes().max(1)
+    pub fn must_pause(&self, client_bytes: usize, limit: usize) -> bool {
+        self.bytes() >= limit && client_bytes > limit / self.client_count.bytes().max(1)
     }
 }
 
@@ -213,27 +213,27 @@ impl Owner {
 impl Share {
     /// Releases bytes that were added earlier.
     pub fn subtract(&mut self, bytes: usize) {
-        for weight in std::iter::once(&mut self.all).chain(&mut self.user) {
-            weight.account.subtract(bytes);
-            weight.bytes -= bytes;
+        for charge in std::iter::once(&mut self.all).chain(&mut self.user) {
+            charge.account.subtract(bytes);
+            charge.bytes -= bytes;
         }
     }
 
     /// Adds `bytes`, or returns the name of the limit that they would exceed.
     pub fn add(&mut self, bytes: usize) -> Result<(), &'static str> {
-        if self.all.bytes + bytes > self.limit / CONNECTION_PART {
+        if self.all.bytes + bytes > self.limit / CONNECTION_DIVISOR {
             return Err("one connection");
         }
-        let of_user = self.user.as_ref().map_or(0, |weight| weight.account.bytes());
-        if of_user + bytes > self.limit / USER_PART {
+        let user_bytes = self.user.as_ref().map_or(0, |charge| charge.account.bytes());
+        if user_bytes + bytes > self.limit / USER_DIVISOR {
             return Err("one user");
         }
         if self.all.account.bytes() + bytes > self.limit {
             return Err("all clients");
         }
         self.all.add(bytes);
-        if let Some(weight) = &mut self.user {
-            weight.add(bytes);
+        if let Some(charge) = &mut self.user {
+            charge.add(bytes);
         }
         Ok(())
     }
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn share_limits_each_connection_and_user() {
-        let mut kept = ClientMemory::default();
+        let mut memory = ClientMemory::default();
         let fill = |owner: Owner| {
             let mut share = owner.share();
             let refused = loop {
@@ -255,18 +255,18 @@ mod tests {
             };
             (share, refused)
         };
-        let (first, refused) = fill(kept.owner(Some("a"), 800));
+        let (first, refused) = fill(memory.owner(Some("a"), 800));
         assert_eq!((first.all.bytes(), refused), (100, "one connection"));
-        let others: Vec<_> = (0..4).map(|_| fill(kept.owner(Some("a"), 800))).collect();
+        let others: Vec<_> = (0..4).map(|_| fill(memory.owner(Some("a"), 800))).collect();
         assert_eq!(others[2].1, "one connection");
         assert_eq!((others[3].0.all.bytes(), others[3].1), (0, "one user"));
-        let free: Vec<_> = (0..5).map(|_| fill(kept.owner(None, 800))).collect();
+        let free: Vec<_> = (0..5).map(|_| fill(memory.owner(None, 800))).collect();
         assert_eq!((free[3].0.all.bytes(), free[3].1), (100, "one connection"));
         assert_eq!((free[4].0.all.bytes(), free[4].1), (0, "all clients"));
         drop((first, others, free));
-        assert_eq!(kept.all.bytes(), 0);
-        drop(kept.owner(Some("b"), 800));
-        assert_eq!(kept.users.len(), 1, "users without bytes are forgotten");
+        assert_eq!(memory.all.bytes(), 0);
+        drop(memory.owner(Some("b"), 800));
+        assert_eq!(memory.users.len(), 1, "users without bytes are forgotten");
     }
 
     /// Clients that never read exhaust the limit, but a slow reader still gets its share.
@@ -286,13 +286,13 @@ mod tests {
 
     #[test]
     fn budget_stays_exhausted_until_reset() {
-        let effort = WorkBudget::new(Rc::new(crate::clock::ManualClock::default()));
-        effort.add(WorkBudget::PER_TICK - 1_000_000);
-        assert!(!effort.is_spent());
-        effort.add_time(Duration::from_millis(1));
-        assert!(effort.is_spent());
-        effort.renew();
-        assert!(!effort.is_spent());
+        let budget = WorkBudget::new(Rc::new(crate::clock::ManualClock::default()));
+        budget.add(WorkBudget::PER_TICK - 1_000_000);
+        assert!(!budget.is_spent());
+        budget.add_time(Duration::from_millis(1));
+        assert!(budget.is_spent());
+        budget.renew();
+        assert!(!budget.is_spent());
     }
 
     #[test]

@@ -36,9 +36,9 @@ impl HeldReplies {
     pub(crate) fn parts(&self) -> impl Iterator<Item = (ReplyTo, ReplyPart, &[u8])> {
         let mut rest = &self.bytes[..];
         self.parts.iter().map(move |(reply_to, part, len)| {
-            let (own, after) = rest.split_at(*len as usize);
-            rest = after;
-            (*reply_to, *part, own)
+            let (part_bytes, remainder) = rest.split_at(*len as usize);
+            rest = remainder;
+            (*reply_to, *part, part_bytes)
         })
     }
 }
@@ -64,35 +64,35 @@ impl CommitQueue {
     /// Holds a reply part.
     pub(crate) fn part(
         &mut self,
-        hold: DurablePoint,
+        point: DurablePoint,
         reply_to: ReplyTo,
         part: ReplyPart,
         bytes: &[u8],
     ) {
         self.count += 1;
-        let batch = self.batches.entry(hold).or_default();
+        let batch = self.batches.entry(point).or_default();
         let len = u32::try_from(bytes.len()).expect("a reply is below 4 GiB");
         batch.parts.push((reply_to, part, len));
         batch.bytes.extend_from_slice(bytes);
     }
 
-    /// Holds the result of a job until the first of `holds` is durable. The job then waits for the
+    /// Holds the result of a job until the first of `points` is durable. The job then waits for the
     /// remaining points.
-    pub(crate) fn job(&mut self, job: Box<dyn Job>, mut holds: DurablePoints) {
-        let hold = holds.remove(0);
+    pub(crate) fn job(&mut self, job: Box<dyn Job>, mut points: DurablePoints) {
+        let point = points.remove(0);
         self.count += 1;
-        self.batches.entry(hold).or_default().jobs.push((job, holds));
+        self.batches.entry(point).or_default().jobs.push((job, points));
     }
 
     /// Holds a transaction branch.
-    pub(crate) fn branch(&mut self, hold: DurablePoint, id: BranchId) {
+    pub(crate) fn branch(&mut self, point: DurablePoint, id: BranchId) {
         self.count += 1;
-        self.batches.entry(hold).or_default().branches.push(id);
+        self.batches.entry(point).or_default().branches.push(id);
     }
 
     /// Records that the next reply of a connection is held.
-    pub(crate) fn connection(&mut self, hold: DurablePoint, id: u64) {
-        self.batches.entry(hold).or_default().connections.push(id);
+    pub(crate) fn connection(&mut self, point: DurablePoint, id: u64) {
+        self.batches.entry(point).or_default().connections.push(id);
     }
 
     /// Removes and returns the replies that wait for the lowest durable point of `shard`, if its
@@ -104,10 +104,10 @@ impl CommitQueue {
     ) -> Option<(DurablePoint, HeldReplies)> {
         let first = DurablePoint { shard, position: LogPosition(0) };
         let last = DurablePoint { shard, position: through };
-        let hold = *self.batches.range(first..=last).next()?.0;
-        let (hold, batch) = self.batches.remove_entry(&hold)?;
+        let point = *self.batches.range(first..=last).next()?.0;
+        let (point, batch) = self.batches.remove_entry(&point)?;
         self.count -= batch.parts.len() + batch.jobs.len() + batch.branches.len();
-        Some((hold, batch))
+        Some((point, batch))
     }
 }
 
@@ -118,23 +118,24 @@ mod tests {
     /// Held replies are released in log order, and only up to the durable position.
     #[test]
     fn replies_are_released_in_log_order() {
-        let mut held = CommitQueue::default();
-        let hold = |shard, position| DurablePoint { shard, position: LogPosition(position) };
+        let mut queue = CommitQueue::default();
+        let point = |shard, position| DurablePoint { shard, position: LogPosition(position) };
         let reply_to = |id| ReplyTo::Core { core: 1, id };
-        for (number, at) in [(0, hold(1, 7)), (1, hold(1, 5)), (2, hold(0, 9)), (3, hold(1, 5))] {
-            held.part(at, reply_to(number), ReplyPart::Reply, number.to_string().as_bytes());
+        for (number, at) in [(0, point(1, 7)), (1, point(1, 5)), (2, point(0, 9)), (3, point(1, 5))]
+        {
+            queue.part(at, reply_to(number), ReplyPart::Reply, number.to_string().as_bytes());
         }
-        let (at, batch) = held.take(1, LogPosition(6)).unwrap();
-        assert_eq!(at, hold(1, 5));
+        let (at, batch) = queue.take(1, LogPosition(6)).unwrap();
+        assert_eq!(at, point(1, 5));
         let parts: Vec<_> = batch.parts().collect();
         let expected: [(ReplyTo, ReplyPart, &[u8]); 2] =
             [(reply_to(1), ReplyPart::Reply, b"1"), (reply_to(3), ReplyPart::Reply, b"3")];
         assert_eq!(parts, expected);
-        assert!(held.take(1, LogPosition(6)).is_none());
-        assert!(held.take(2, LogPosition(u64::MAX)).is_none());
-        assert!(held.take(0, LogPosition(u64::MAX)).is_some());
-        assert!(!held.is_empty());
-        assert_eq!(held.take(1, LogPosition(7)).unwrap().0, hold(1, 7));
-        assert!(held.is_empty());
+        assert!(queue.take(1, LogPosition(6)).is_none());
+        assert!(queue.take(2, LogPosition(u64::MAX)).is_none());
+        assert!(queue.take(0, LogPosition(u64::MAX)).is_some());
+        assert!(!queue.is_empty());
+        assert_eq!(queue.take(1, LogPosition(7)).unwrap().0, point(1, 7));
+        assert!(queue.is_empty());
     }
 }

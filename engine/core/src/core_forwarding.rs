@@ -59,7 +59,7 @@ pub struct RequestBatch {
     /// The arguments, concatenated.
     bytes: Vec<u8>,
     /// The resume position, as offsets into `requests`, `lengths` and `bytes`.
-    served: (usize, usize, usize),
+    cursor: (usize, usize, usize),
 }
 
 /// A batch of replies, one per request.
@@ -81,14 +81,14 @@ enum BatchedReply {
 /// The state of the exchange with one other core.
 struct CoreLink {
     /// Full batches that must be posted before the current one.
-    full: VecDeque<RequestBatch>,
+    full_batches: VecDeque<RequestBatch>,
     requests: RequestBatch,
-    answers: ReplyBatch,
+    replies: ReplyBatch,
     steps: Vec<TransactionStep>,
     is_stopped: bool,
     /// The reply slot and size in bytes of each request from number `base` on. `None` marks a
     /// request that completed before an earlier one.
-    waiting: VecDeque<Option<(ReplySlot, u32)>>,
+    outstanding: VecDeque<Option<(ReplySlot, u32)>>,
     base: u64,
     waiting_bytes: usize,
 }
@@ -108,12 +108,12 @@ pub(crate) struct CoreLinks {
 impl CoreLinks {
     pub(crate) fn new(own: usize, core_count: usize) -> Self {
         let link = |_| CoreLink {
-            full: VecDeque::new(),
+            full_batches: VecDeque::new(),
             requests: RequestBatch::empty(own),
-            answers: ReplyBatch::empty(own),
+            replies: ReplyBatch::empty(own),
             steps: Vec::new(),
             is_stopped: false,
-            waiting: VecDeque::new(),
+            outstanding: VecDeque::new(),
             base: 0,
             waiting_bytes: 0,
         };
@@ -129,7 +129,7 @@ impl CoreLinks {
 
     /// Returns the link to `core` and marks it as having something to post.
     #[inline]
-    fn fill(&mut self, core: usize) -> &mut CoreLink {
+    fn link_for_write(&mut self, core: usize) -> &mut CoreLink {
         self.unposted[core / 64] |= 1 << (core % 64);
         &mut self.links[core]
     }
@@ -148,7 +148,7 @@ impl CoreLinks {
     #[inline]
     pub(crate) fn has_capacity(&self, core: usize) -> bool {
         let link = &self.links[core];
-        link.waiting.len() < REQUEST_COUNT_MAX && link.waiting_bytes < REQUEST_BYTES_MAX
+        link.outstanding.len() < REQUEST_COUNT_MAX && link.waiting_bytes < REQUEST_BYTES_MAX
     }
 
     /// Adds a request to the next batch for `core`.
@@ -160,14 +160,14 @@ impl CoreLinks {
         arguments: &[&[u8]],
     ) {
         assert_ne!(core, self.own);
-        let link = self.fill(core);
+        let link = self.link_for_write(core);
         if link.requests.is_full() {
             let next = RequestBatch::empty(link.requests.from);
-            let full = std::mem::replace(&mut link.requests, next);
-            link.full.push_back(full);
+            let full_batches = std::mem::replace(&mut link.requests, next);
+            link.full_batches.push_back(full_batches);
         }
         if link.requests.requests.is_empty() {
-            link.requests.first_id = link.base + link.waiting.len() as u64;
+            link.requests.first_id = link.base + link.outstanding.len() as u64;
         }
         let mut request_bytes = 0;
         for argument in arguments {
@@ -178,23 +178,23 @@ impl CoreLinks {
         }
         let argument_count = u32::try_from(arguments.len()).expect("bounded by the parser");
         link.requests.requests.push(BatchedRequest { header, argument_count });
-        link.waiting.push_back(Some((reply_slot, request_bytes)));
+        link.outstanding.push_back(Some((reply_slot, request_bytes)));
         link.waiting_bytes += request_bytes as usize;
         self.waiting_bytes += request_bytes as usize;
         self.waiting_count += 1;
     }
 
     /// Adds a reply to the next batch for `core`.
-    pub(crate) fn answer(&mut self, core: usize, id: u64, part: ReplyPart, bytes: &[u8]) {
-        let answers = &mut self.fill(core).answers;
-        answers.bytes.extend_from_slice(bytes);
-        answers.add(id, part, bytes.len());
+    pub(crate) fn send_reply(&mut self, core: usize, id: u64, part: ReplyPart, bytes: &[u8]) {
+        let replies = &mut self.link_for_write(core).replies;
+        replies.bytes.extend_from_slice(bytes);
+        replies.add(id, part, bytes.len());
     }
 
     /// Sends a transaction message to another core.
     pub(crate) fn send(&mut self, core: usize, step: TransactionStep) {
         assert_ne!(core, self.own);
-        self.fill(core).steps.push(step);
+        self.link_for_write(core).steps.push(step);
     }
 
     pub(crate) fn is_stopped(&self, core: usize) -> bool {
@@ -204,12 +204,12 @@ impl CoreLinks {
     /// Returns the reply buffer of the next batch for `core`. After writing a reply to it, call
     /// [`CoreLinks::commit_reply`].
     pub(crate) fn reply_buffer(&mut self, core: usize) -> &mut Vec<u8> {
-        &mut self.links[core].answers.bytes
+        &mut self.links[core].replies.bytes
     }
 
     /// Adds the reply that occupies the last `len` bytes of the buffer.
     pub(crate) fn commit_reply(&mut self, core: usize, id: u64, part: ReplyPart, len: usize) {
-        self.fill(core).answers.add(id, part, len);
+        self.link_for_write(core).replies.add(id, part, len);
     }
 
     /// Matches the replies of a batch with their reply slots.
@@ -218,17 +218,17 @@ impl CoreLinks {
         batch: &'a ReplyBatch,
     ) -> Vec<(ReplySlot, ReplyPart, &'a [u8])> {
         let link = &mut self.links[batch.from];
-        let mut answers = Vec::with_capacity(batch.parts.len());
+        let mut replies = Vec::with_capacity(batch.parts.len());
         self.waiting_count -= batch.parts.len();
         let mut bytes = &batch.bytes[..];
         for (id, part) in &batch.parts {
             let index = usize::try_from(id - link.base).expect("the request index fits into usize");
             let (reply_slot, request_bytes) =
-                link.waiting[index].take().expect("a request gets only one reply");
+                link.outstanding[index].take().expect("a request gets only one reply");
             link.waiting_bytes -= request_bytes as usize;
             self.waiting_bytes -= request_bytes as usize;
-            while let Some(None) = link.waiting.front() {
-                link.waiting.pop_front();
+            while let Some(None) = link.outstanding.front() {
+                link.outstanding.pop_front();
                 link.base += 1;
             }
             let (part, len) = match *part {
@@ -238,23 +238,23 @@ impl CoreLinks {
             };
             let (own, rest) = bytes.split_at(len as usize);
             bytes = rest;
-            answers.push((reply_slot, part, own));
+            replies.push((reply_slot, part, own));
         }
-        answers
+        replies
     }
 
     /// Abandons all requests to `core`, which has stopped. Returns their reply slots.
     pub(crate) fn abandon(&mut self, core: usize) -> Vec<ReplySlot> {
         let link = &mut self.links[core];
-        link.full.clear();
+        link.full_batches.clear();
         link.requests = RequestBatch::empty(self.own);
-        link.answers = ReplyBatch::empty(self.own);
+        link.replies = ReplyBatch::empty(self.own);
         link.steps.clear();
         link.is_stopped = true;
         self.waiting_bytes -= std::mem::take(&mut link.waiting_bytes);
-        self.waiting_count -= link.waiting.iter().flatten().count();
-        link.base += link.waiting.len() as u64;
-        link.waiting.drain(..).flatten().map(|(reply_slot, _)| reply_slot).collect()
+        self.waiting_count -= link.outstanding.iter().flatten().count();
+        link.base += link.outstanding.len() as u64;
+        link.outstanding.drain(..).flatten().map(|(reply_slot, _)| reply_slot).collect()
     }
 
     /// Posts the pending batches. `post` returns a batch if the mailbox is full. Returns true if
@@ -262,10 +262,10 @@ impl CoreLinks {
     pub(crate) fn post(&mut self, mut post: impl FnMut(usize, Mail) -> Option<Mail>) -> bool {
         let mut has_backlog = false;
         for (word, unposted) in self.unposted.iter_mut().enumerate() {
-            let mut left = std::mem::take(unposted);
-            while left != 0 {
-                let bit = left.trailing_zeros() as usize;
-                left &= left - 1;
+            let mut remaining = std::mem::take(unposted);
+            while remaining != 0 {
+                let bit = remaining.trailing_zeros() as usize;
+                remaining &= remaining - 1;
                 let core = word * 64 + bit;
                 if !self.links[core].post(|mail| post(core, mail)) {
                     *unposted |= 1 << bit;
@@ -282,9 +282,9 @@ impl CoreLink {
     fn post(&mut self, post: impl FnMut(Mail) -> Option<Mail>) -> bool {
         match std::iter::from_fn(|| self.take_mail()).find_map(post) {
             None => return true,
-            Some(Mail::ReplyBatch(batch)) => self.answers = batch,
+            Some(Mail::ReplyBatch(batch)) => self.replies = batch,
             Some(Mail::Steps(batch)) => self.steps = batch.0,
-            Some(Mail::RequestBatch(batch)) => self.full.push_front(batch),
+            Some(Mail::RequestBatch(batch)) => self.full_batches.push_front(batch),
         }
         false
     }
@@ -293,29 +293,29 @@ impl CoreLink {
     /// resources.
     fn take_mail(&mut self) -> Option<Mail> {
         let own = self.requests.from;
-        if !self.answers.parts.is_empty() {
+        if !self.replies.parts.is_empty() {
             return Some(Mail::ReplyBatch(std::mem::replace(
-                &mut self.answers,
+                &mut self.replies,
                 ReplyBatch::empty(own),
             )));
         }
         if !self.steps.is_empty() {
             return Some(Mail::Steps(TransactionSteps(std::mem::take(&mut self.steps))));
         }
-        if self.full.is_empty() && !self.requests.requests.is_empty() {
+        if self.full_batches.is_empty() && !self.requests.requests.is_empty() {
             return Some(Mail::RequestBatch(std::mem::replace(
                 &mut self.requests,
                 RequestBatch::empty(own),
             )));
         }
-        self.full.pop_front().map(Mail::RequestBatch)
+        self.full_batches.pop_front().map(Mail::RequestBatch)
     }
 }
 
 impl RequestBatch {
     /// Returns the number of requests that have not been served yet.
     pub fn count(&self) -> usize {
-        self.requests.len() - self.served.0
+        self.requests.len() - self.cursor.0
     }
 
     /// Serves the requests in order on `core`, prefetching the records of upcoming ones. Stops
@@ -326,9 +326,9 @@ impl RequestBatch {
         prefetch: impl Fn(&mut W, &[Token]),
         serve: impl Fn(&mut W, ReplyTo, RequestHeader, &[&[u8]]) -> bool,
     ) {
-        let (mut at, mut length_at, mut byte_at) = self.served;
-        let mut continues = true;
-        while continues && at < self.requests.len() {
+        let (mut at, mut length_at, mut byte_at) = self.cursor;
+        let mut should_continue = true;
+        while should_continue && at < self.requests.len() {
             let requests = &self.requests[at..self.requests.len().min(at + 16)];
             let tokens: SmallVec<[Token; 16]> = requests.iter().map(|it| it.header.token).collect();
             prefetch(core, &tokens);
@@ -343,13 +343,13 @@ impl RequestBatch {
                 length_at = length_end;
                 let reply_to = ReplyTo::Core { core: self.from, id: self.first_id + at as u64 };
                 at += 1;
-                continues = serve(core, reply_to, request.header, &arguments);
-                if !continues {
+                should_continue = serve(core, reply_to, request.header, &arguments);
+                if !should_continue {
                     break;
                 }
             }
         }
-        self.served = (at, length_at, byte_at);
+        self.cursor = (at, length_at, byte_at);
     }
 
     fn is_full(&self) -> bool {
@@ -358,7 +358,7 @@ impl RequestBatch {
 
     fn empty(from: usize) -> Self {
         let (requests, lengths, bytes) = (Vec::new(), Vec::new(), Vec::new());
-        Self { from, first_id: 0, requests, lengths, bytes, served: (0, 0, 0) }
+        Self { from, first_id: 0, requests, lengths, bytes, cursor: (0, 0, 0) }
     }
 }
 

@@ -85,15 +85,15 @@ pub(crate) struct QueueEntry {
     /// The first error among the ready tickets.
     pub(crate) error: Option<Error>,
     /// The number of tickets that are not ready.
-    awaited_count: usize,
+    pending_ticket_count: usize,
     /// The time of the first check that found the entry waiting for tickets.
-    seen_at: Option<Instant>,
+    first_seen_at: Option<Instant>,
     is_reported: bool,
 }
 
 impl QueueEntry {
     fn stuck(&self, now: Instant) -> Option<Stuck> {
-        let waited = now.saturating_since(self.seen_at?);
+        let waited = now.saturating_since(self.first_seen_at?);
         (waited >= WAIT_MAX).then(|| Stuck { name: self.work.name(), waited })
     }
 }
@@ -165,21 +165,21 @@ impl DiskQueue {
             work,
             tickets: Vec::new(),
             error: None,
-            awaited_count: 0,
-            seen_at: None,
+            pending_ticket_count: 0,
+            first_seen_at: None,
             is_reported: false,
         };
-        self.enter(id, &mut entry, waits).push_back(entry);
+        self.register(id, &mut entry, waits).push_back(entry);
     }
 
     /// Returns the entry that was just popped to the front of its queue, to wait again.
     pub(crate) fn put_back(&mut self, id: QueueId, mut entry: QueueEntry, waits: Waits) {
         assert!(!waits.is_empty(), "requeued work must wait for a ticket");
-        self.enter(id, &mut entry, waits).push_front(entry);
+        self.register(id, &mut entry, waits).push_front(entry);
     }
 
     /// Accounts for an entry and registers its tickets. Returns the queue to insert it into.
-    fn enter(
+    fn register(
         &mut self,
         id: QueueId,
         entry: &mut QueueEntry,
@@ -189,10 +189,10 @@ impl DiskQueue {
         self.len += 1;
         self.bytes += bytes;
         self.account.add(uncounted_bytes);
-        entry.awaited_count = waits.len();
+        entry.pending_ticket_count = waits.len();
         for wait in waits {
-            let before = self.tickets.insert(wait, id);
-            assert!(before.is_none(), "a ticket is issued only once");
+            let previous = self.tickets.insert(wait, id);
+            assert!(previous.is_none(), "a ticket is issued only once");
         }
         self.queues.entry(id).or_insert_with(|| VecDeque::with_capacity(1))
     }
@@ -202,7 +202,7 @@ impl DiskQueue {
         let id = self.tickets.remove(&wait)?;
         let entry =
             &mut self.queues.get_mut(&id).expect("a queue exists while it waits for a ticket")[0];
-        entry.awaited_count -= 1;
+        entry.pending_ticket_count -= 1;
         entry.tickets.push(wait);
         entry.error = entry.error.take().or_else(|| result.err());
         Some(id)
@@ -215,7 +215,7 @@ impl DiskQueue {
         may_run: impl FnOnce(&Waiting) -> bool,
     ) -> Option<QueueEntry> {
         let queue = self.queues.get_mut(&id)?;
-        if queue[0].awaited_count > 0 || !may_run(&queue[0].work) {
+        if queue[0].pending_ticket_count > 0 || !may_run(&queue[0].work) {
             return None;
         }
         let entry = queue.pop_front()?;
@@ -237,11 +237,11 @@ impl DiskQueue {
         }
         self.check_at = now + CHECK_INTERVAL;
         let report = |entry: &mut QueueEntry| {
-            entry.seen_at.get_or_insert(now);
+            entry.first_seen_at.get_or_insert(now);
             entry.stuck(now).filter(|_| !std::mem::replace(&mut entry.is_reported, true))
         };
         let first = self.queues.values_mut().map(|queue| &mut queue[0]);
-        first.filter(|entry| entry.awaited_count > 0).filter_map(report).collect()
+        first.filter(|entry| entry.pending_ticket_count > 0).filter_map(report).collect()
     }
 
     /// Returns all stuck work.

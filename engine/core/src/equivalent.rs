@@ -86,12 +86,12 @@ pub fn set(key: &[u8], value: &[u8], options: &SetOptions) -> Option<Words> {
 
 /// `GETEX`. Returns `None` if the expiry is to stay unchanged.
 pub fn get_and_expire(key: &[u8], expiry: Expiry) -> Option<Words> {
-    let mut touch = words([b"GETEX", key]);
+    let mut command = words([b"GETEX", key]);
     match expiry {
-        Expiry::Never => touch.push(b"PERSIST".to_vec()),
-        expiry => touch.extend(time(expiry, [b"PX", b"PXAT"])?),
+        Expiry::Never => command.push(b"PERSIST".to_vec()),
+        expiry => command.extend(time(expiry, [b"PX", b"PXAT"])?),
     }
-    Some(touch)
+    Some(command)
 }
 
 /// `PEXPIRE` or `PEXPIREAT`. Returns `None` if no expiry is set, because `PERSIST` does not report

@@ -11,7 +11,7 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
 /// `None` if the budget runs out.
 pub fn matches_within(pattern: &[u8], text: &[u8], steps: &mut u64) -> Option<bool> {
     let (mut p, mut t) = (0, 0);
-    let mut retry: Option<(usize, usize)> = None;
+    let mut backtrack: Option<(usize, usize)> = None;
     while t < text.len() {
         *steps = steps.checked_sub(1)?;
         if pattern.get(p) == Some(&b'*') {
@@ -19,7 +19,7 @@ pub fn matches_within(pattern: &[u8], text: &[u8], steps: &mut u64) -> Option<bo
             if p == pattern.len() {
                 return Some(true);
             }
-            retry = Some((p, t));
+            backtrack = Some((p, t));
             continue;
         }
         let (next, is_match) = match_one(pattern, p, text[t]);
@@ -28,8 +28,8 @@ pub fn matches_within(pattern: &[u8], text: &[u8], steps: &mut u64) -> Option<bo
         if is_match {
             p = next;
             t += 1;
-        } else if let Some((after_star, from)) = retry {
-            retry = Some((after_star, from + 1));
+        } else if let Some((after_star, from)) = backtrack {
+            backtrack = Some((after_star, from + 1));
             p = after_star;
             t = from + 1;
         } else {
@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn patterns_match_as_in_redis() {
-        let yes: [(&str, &str); 14] = [
+        let matching: [(&str, &str); 14] = [
             ("*", ""),
             ("*", "anything"),
             ("h?llo", "hello"),
@@ -108,10 +108,10 @@ mod tests {
             ("", ""),
             ("user:*:name", "user:12:name"),
         ];
-        for (pattern, text) in yes {
+        for (pattern, text) in matching {
             assert!(matches(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
         }
-        let no: [(&str, &str); 7] = [
+        let mismatching: [(&str, &str); 7] = [
             ("", "a"),
             ("h?llo", "hllo"),
             ("h[ae]llo", "hillo"),
@@ -120,7 +120,7 @@ mod tests {
             ("a", "ab"),
             ("*a", "ab"),
         ];
-        for (pattern, text) in no {
+        for (pattern, text) in mismatching {
             assert!(!matches(pattern.as_bytes(), text.as_bytes()), "{pattern} {text}");
         }
     }

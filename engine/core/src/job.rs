@@ -88,8 +88,8 @@ pub trait Job: Send {
         false
     }
 
-    /// Sends the caller the result of the last run, or the error in `end`.
-    fn finish(self: Box<Self>, end: Result<(), Error>);
+    /// Sends the caller the result of the last run, or the error in `outcome`.
+    fn finish(self: Box<Self>, outcome: Result<(), Error>);
 }
 
 /// The key that a job accesses, and how.
@@ -140,7 +140,7 @@ struct ClosureJob<T, F> {
     work: F,
     hooks: ReplicationHooks<T>,
     result: Option<Result<T, Error>>,
-    answer: oneshot::Sender<Result<T, Error>>,
+    sender: oneshot::Sender<Result<T, Error>>,
 }
 
 /// Receives the result of a job. Fails if the job's core stops.
@@ -157,8 +157,8 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
 
     fn memory_bytes(&self) -> usize {
         let words = self.hooks.equivalent.iter().flat_map(|it| &it.words);
-        let words_bytes = words.map(|word| size_of::<Vec<u8>>() + word.len()).sum::<usize>();
-        size_of::<Self>() + self.header.key.len() + self.header.bytes + words_bytes
+        let command_bytes = words.map(|word| size_of::<Vec<u8>>() + word.len()).sum::<usize>();
+        size_of::<Self>() + self.header.key.len() + self.header.bytes + command_bytes
     }
 
     fn name(&self) -> &'static str {
@@ -166,7 +166,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
     }
 
     fn is_wanted(&self) -> bool {
-        !self.is_step || !self.answer.is_closed()
+        !self.is_step || !self.sender.is_closed()
     }
 
     fn level(&self) -> Level {
@@ -201,11 +201,11 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
         self.result.is_some()
     }
 
-    fn finish(self: Box<Self>, end: Result<(), Error>) {
-        let Self { result, answer, .. } = *self;
-        let result = end.and_then(|()| result.expect("the job has run"));
+    fn finish(self: Box<Self>, outcome: Result<(), Error>) {
+        let Self { result, sender, .. } = *self;
+        let result = outcome.and_then(|()| result.expect("the job has run"));
         // The receiver may have been dropped.
-        let _ = answer.send(result);
+        let _ = sender.send(result);
     }
 }
 
@@ -214,19 +214,19 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
 pub fn repeatable<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
-    repeatable_about(JobHeader::NOTHING, None, work, ReplicationHooks::default())
+    repeatable_with_key(JobHeader::NOTHING, None, work, ReplicationHooks::default())
 }
 
 /// Like [`repeatable`], for a job with a key. If the key is replicated, the job runs as a dry run.
-pub fn repeatable_about<T: Send + 'static>(
+pub fn repeatable_with_key<T: Send + 'static>(
     header: JobHeader,
     token: Option<Token>,
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
     hooks: ReplicationHooks<T>,
 ) -> (Box<dyn Job>, JobResult<T>) {
-    let (answer, receiver) = oneshot::async_channel();
+    let (sender, receiver) = oneshot::async_channel();
     let (can_wait, is_step, result) = (true, false, None);
-    let job = ClosureJob { token, header, can_wait, is_step, work, hooks, result, answer };
+    let job = ClosureJob { token, header, can_wait, is_step, work, hooks, result, sender };
     (Box::new(job), receiver)
 }
 
@@ -235,10 +235,10 @@ pub fn repeatable_about<T: Send + 'static>(
 pub fn step<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
-    let (answer, receiver) = oneshot::async_channel();
+    let (sender, receiver) = oneshot::async_channel();
     let (token, header, hooks) = (None, JobHeader::NOTHING, ReplicationHooks::default());
     let (can_wait, is_step, result) = (true, true, None);
-    let job = ClosureJob { token, header, can_wait, is_step, work, hooks, result, answer };
+    let job = ClosureJob { token, header, can_wait, is_step, work, hooks, result, sender };
     (Box::new(job), receiver)
 }
 
@@ -249,10 +249,10 @@ pub fn once<T: Send + 'static>(
 ) -> (Box<dyn Job>, JobResult<T>) {
     let mut work = Some(work);
     let run = move |shards: &mut Shards| Ok(work.take().expect("the job runs once")(shards));
-    let (answer, receiver) = oneshot::async_channel();
+    let (sender, receiver) = oneshot::async_channel();
     let (token, header) = (None, JobHeader { access, ..JobHeader::NOTHING });
     let (work, hooks, result) = (run, ReplicationHooks::default(), None);
     let (can_wait, is_step) = (false, false);
-    let job = ClosureJob { token, header, can_wait, is_step, work, hooks, result, answer };
+    let job = ClosureJob { token, header, can_wait, is_step, work, hooks, result, sender };
     (Box::new(job), receiver)
 }

@@ -38,7 +38,7 @@ enum KeyLock {
 pub(crate) struct Locks {
     keys: BTreeMap<Token, KeyLock>,
     /// The number of transactions that have passed the gate and hold or wait for locks.
-    entered_count: usize,
+    admitted_count: usize,
     /// True if the transaction that has passed the gate uses all keys.
     is_core_locked: bool,
     gate: VecDeque<Gated>,
@@ -48,7 +48,7 @@ impl Locks {
     /// Returns true if no lock is held or waited for.
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
-        self.entered_count == 0 && self.gate.is_empty()
+        self.admitted_count == 0 && self.gate.is_empty()
     }
 
     /// Returns true if a new transaction would wait at the gate.
@@ -60,12 +60,12 @@ impl Locks {
     /// Returns true if a lock conflicts with this access to the key.
     #[inline]
     pub(crate) fn forbid(&self, token: Token, access: Access) -> bool {
-        let forbids = |lock| access != Access::Read || lock == &KeyLock::Exclusive;
-        !self.keys.is_empty() && self.keys.get(&token).is_some_and(forbids)
+        let conflicts = |lock| access != Access::Read || lock == &KeyLock::Exclusive;
+        !self.keys.is_empty() && self.keys.get(&token).is_some_and(conflicts)
     }
 
     pub(crate) fn lock(&mut self, token: Token, access: Access) {
-        assert!(self.entered_count > 0, "a transaction passes the gate before it locks");
+        assert!(self.admitted_count > 0, "a transaction passes the gate before it locks");
         let lock = self.keys.entry(token).or_insert(KeyLock::Shared(0));
         *lock = match (&*lock, access) {
             (KeyLock::Shared(count), Access::Read) => KeyLock::Shared(count + 1),
@@ -93,20 +93,20 @@ impl Locks {
     /// [`Locks::leave`].
     pub(crate) fn admit(&mut self) -> Option<Gated> {
         let needs_all = !matches!(self.gate.front()?, Gated::Keys(_));
-        if self.is_core_locked || (needs_all && self.entered_count > 0) {
+        if self.is_core_locked || (needs_all && self.admitted_count > 0) {
             return None;
         }
         let work = self.gate.pop_front()?;
         self.is_core_locked = matches!(work, Gated::Core(_));
-        self.entered_count += usize::from(!matches!(work, Gated::Job(_)));
+        self.admitted_count += usize::from(!matches!(work, Gated::Job(_)));
         Some(work)
     }
 
     /// Records that a transaction has unlocked its keys.
     pub(crate) fn leave(&mut self) {
-        self.entered_count -= 1;
+        self.admitted_count -= 1;
         self.is_core_locked = false;
-        assert!(self.entered_count > 0 || self.keys.is_empty(), "each lock has a holder");
+        assert!(self.admitted_count > 0 || self.keys.is_empty(), "each lock has a holder");
     }
 }
 

@@ -39,7 +39,7 @@ pub(crate) struct Request {
     bytes: Vec<u8>,
     ends: SmallVec<[usize; 3]>,
     /// Accounts for the request's memory while it waits.
-    weight: ChargeGuard,
+    charge: ChargeGuard,
 }
 
 impl Request {
@@ -59,12 +59,12 @@ impl Request {
                 end
             })
             .collect();
-        let weight = waiting.charge(size_of::<Self>() + bytes.len() + size_of_val(&ends[..]));
-        Self { reply_to, command, protocol, token, client, bytes, ends, weight }
+        let charge = waiting.charge(size_of::<Self>() + bytes.len() + size_of_val(&ends[..]));
+        Self { reply_to, command, protocol, token, client, bytes, ends, charge }
     }
 
     fn argument(&self, index: usize) -> &[u8] {
-        let start = index.checked_sub(1).map_or(0, |before| self.ends[before]);
+        let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
         &self.bytes[start..self.ends[index]]
     }
 
@@ -74,7 +74,7 @@ impl Request {
 
     /// Returns the memory of the request, in bytes.
     pub(crate) const fn memory_bytes(&self) -> usize {
-        self.weight.bytes()
+        self.charge.bytes()
     }
 
     /// Returns how the request accesses its key.

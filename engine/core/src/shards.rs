@@ -48,7 +48,7 @@ impl Layout {
 /// The shards of one core, in the order of their tokens.
 pub struct Shards {
     layout: Layout,
-    own_core: usize,
+    local_core: usize,
     /// The hash key for computing tokens.
     token_key: TokenKey,
     effort: WorkBudget,
@@ -69,22 +69,22 @@ impl Shards {
 
     pub(crate) fn new(
         layout: Layout,
-        own_core: usize,
+        local_core: usize,
         stores: Vec<Box<dyn Storage>>,
         options: ShardOptions,
         effort: WorkBudget,
     ) -> Self {
-        let first = layout.shards_of(own_core).next().unwrap_or(0);
-        assert_eq!(stores.len(), layout.shards_of(own_core).count());
+        let first = layout.shards_of(local_core).next().unwrap_or(0);
+        assert_eq!(stores.len(), layout.shards_of(local_core).count());
         let open = |(index, store)| {
             Shard::new(index, layout.shard_count, store, options.clone(), effort.clone())
         };
-        let shards = layout.shards_of(own_core).zip(stores).map(open).collect();
+        let shards = layout.shards_of(local_core).zip(stores).map(open).collect();
         let ShardOptions { token_key, changed, .. } = options;
         Self {
             changed,
             layout,
-            own_core,
+            local_core,
             token_key,
             effort,
             first,
@@ -123,14 +123,14 @@ impl Shards {
     /// Returns true if this core owns `token`.
     #[inline]
     pub fn owns(&self, token: Token) -> bool {
-        self.core_of(token) == self.own_core
+        self.core_of(token) == self.local_core
     }
 
     #[inline]
     /// Returns the core that owns `token`.
     pub fn core_of(&self, token: Token) -> usize {
         // A single core owns everything, so there is nothing to compute.
-        if self.layout.core_count == 1 { self.own_core } else { self.layout.core_of(token) }
+        if self.layout.core_count == 1 { self.local_core } else { self.layout.core_of(token) }
     }
 
     /// Runs `work` and applies all its writes atomically, or none if it fails or has to wait. After
@@ -201,9 +201,9 @@ impl Shards {
             return shard.prefetch(tokens);
         }
         for shard in &self.shards {
-            let own: SmallVec<[Token; 32]> =
+            let owned: SmallVec<[Token; 32]> =
                 tokens.iter().copied().filter(|token| shard.range().contains(*token)).collect();
-            shard.prefetch(&own);
+            shard.prefetch(&owned);
         }
     }
 
@@ -267,8 +267,8 @@ impl Shards {
     }
 
     /// Discards the waits of a job that will not be retried.
-    pub(crate) fn forget_waits(&mut self) {
-        self.shards.iter_mut().for_each(Shard::forget_wait);
+    pub(crate) fn discard_waits(&mut self) {
+        self.shards.iter_mut().for_each(Shard::discard_wait);
     }
 
     /// Takes the positions that must be durable before the last job's result may be sent.

@@ -66,8 +66,8 @@ impl Views {
             }
             StoreEvent::Removed { token, key, cause } => {
                 self.withdraw(token);
-                let kept = self.expiring.as_mut().and_then(|keys| keys.remove(&token));
-                let Some(key) = key.or(kept.as_deref()) else { return };
+                let expiring_key = self.expiring.as_mut().and_then(|keys| keys.remove(&token));
+                let Some(key) = key.or(expiring_key.as_deref()) else { return };
                 self.remove(token, key);
                 self.listener.iter().for_each(|listener| listener(key, cause));
             }
@@ -108,21 +108,21 @@ impl Views {
         }
     }
 
-    /// Visits up to `budget` keys of a range in order, and removes those for which `is_kept`
+    /// Visits up to `budget` keys of a range in order, and removes those for which `should_keep`
     /// returns false. Returns the next key.
     pub(crate) fn walk(
         &mut self,
         range: &KeyRange,
         budget: usize,
-        mut is_kept: impl FnMut(&[u8]) -> bool,
+        mut should_keep: impl FnMut(&[u8]) -> bool,
     ) -> Option<Vec<u8>> {
         let order = self.order.as_mut()?;
         let from = (Bound::Included(&range.first[..]), Bound::Unbounded);
         let mut keys = order.range::<[u8], _>(from).take_while(|key| range.contains(key));
-        let gone: Vec<_> =
-            keys.by_ref().take(budget.max(1)).filter(|key| !is_kept(key)).cloned().collect();
+        let stale: Vec<_> =
+            keys.by_ref().take(budget.max(1)).filter(|key| !should_keep(key)).cloned().collect();
         let next = keys.next().map(|key| key.to_vec());
-        for key in gone {
+        for key in stale {
             order.remove(&key);
         }
         next

@@ -169,11 +169,13 @@ impl Batch {
     /// Runs the operations. The results are in the order in which the operations were added.
     pub async fn run(self) -> Vec<Result<BatchResult, Error>> {
         let mut results: Vec<Result<BatchResult, Error>> = vec![Err(Error::Closed); self.count];
-        let mut answers = Vec::new();
+        let mut receivers = Vec::new();
         for (core, mut items) in self.cores.into_iter().enumerate() {
             // A shared read must not overtake a write, or an earlier read of its key that has yet
             // to run on the core.
-            if self.handle.may_share() && items.iter().all(|item| item.access() == Access::Read) {
+            if self.handle.allows_shared_reads()
+                && items.iter().all(|item| item.access() == Access::Read)
+            {
                 let mut missed = BTreeSet::new();
                 items.retain(|item| {
                     let read = || self.handle.read_shared(&item.key, |hit| hit.value());
@@ -189,23 +191,23 @@ impl Batch {
                 continue;
             }
             let indexes: Vec<usize> = items.iter().map(|item| item.index).collect();
-            let (answer, receiver) = oneshot::async_channel();
+            let (reply_channel, receiver) = oneshot::async_channel();
             let level = self.handle.level();
-            let work = move |state: &mut CoreState| run_items(state, items, level, answer);
+            let work = move |state: &mut CoreState| run_items(state, items, level, reply_channel);
             let call = Message::Items(Box::new(work));
             match self.handle.post(core, call).await {
-                Ok(()) => answers.push((indexes, receiver)),
-                Err(error) => fail(&mut results, &indexes, &error),
+                Ok(()) => receivers.push((indexes, receiver)),
+                Err(error) => fail_all(&mut results, &indexes, &error),
             }
         }
-        for (indexes, answer) in answers {
-            match self.handle.wait_for(answer).await {
-                Ok(done) => {
-                    for (index, result) in indexes.into_iter().zip(done) {
+        for (indexes, reply_channel) in receivers {
+            match self.handle.wait_for(reply_channel).await {
+                Ok(core_results) => {
+                    for (index, result) in indexes.into_iter().zip(core_results) {
                         results[index] = result;
                     }
                 }
-                Err(_) => fail(&mut results, &indexes, &Error::Interrupted),
+                Err(_) => fail_all(&mut results, &indexes, &Error::Interrupted),
             }
         }
         results
@@ -229,7 +231,7 @@ impl Batch {
     }
 }
 
-fn fail(results: &mut [Result<BatchResult, Error>], indexes: &[usize], error: &Error) {
+fn fail_all(results: &mut [Result<BatchResult, Error>], indexes: &[usize], error: &Error) {
     for index in indexes {
         results[*index] = Err(error.clone());
     }
@@ -241,8 +243,8 @@ type ItemResult = Result<BatchResult, Error>;
 #[derive(Default)]
 struct Collector {
     results: Vec<Option<ItemResult>>,
-    left: usize,
-    answer: Option<oneshot::Sender<Vec<ItemResult>>>,
+    pending_count: usize,
+    reply_channel: Option<oneshot::Sender<Vec<ItemResult>>>,
 }
 
 impl Collector {
@@ -250,24 +252,24 @@ impl Collector {
     fn take(&mut self, slot: usize, result: ItemResult) {
         assert!(self.results[slot].is_none(), "an item has one result");
         self.results[slot] = Some(result);
-        self.left -= 1;
-        if self.left == 0 {
-            let answer = self.answer.take().expect("a batch is replied to once");
-            send(answer, std::mem::take(&mut self.results));
+        self.pending_count -= 1;
+        if self.pending_count == 0 {
+            let reply_channel = self.reply_channel.take().expect("a batch is replied to once");
+            send(reply_channel, std::mem::take(&mut self.results));
         }
     }
 }
 
-fn send(answer: oneshot::Sender<Vec<ItemResult>>, results: Vec<Option<ItemResult>>) {
+fn send(reply_channel: oneshot::Sender<Vec<ItemResult>>, results: Vec<Option<ItemResult>>) {
     let results = results.into_iter().map(|it| it.expect("each item has a result")).collect();
     // The receiver may have been dropped.
-    let _ = answer.send(results);
+    let _ = reply_channel.send(results);
 }
 
 /// Locked only by the thread of one core: a batch has one collector per core.
-type Shared = Arc<Mutex<Collector>>;
+type SharedCollector = Arc<Mutex<Collector>>;
 
-fn lock(shared: &Shared) -> MutexGuard<'_, Collector> {
+fn lock(shared: &SharedCollector) -> MutexGuard<'_, Collector> {
     // Poisoning is harmless: a panic stops the core, and no other thread takes this lock.
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -345,9 +347,9 @@ impl Job for DeferredItem {
         self.result.is_some()
     }
 
-    fn finish(self: Box<Self>, end: Result<(), Error>) {
+    fn finish(self: Box<Self>, status: Result<(), Error>) {
         let Self { slot, result, collector, .. } = *self;
-        let result = end.and_then(|()| result.expect("the job has run"));
+        let result = status.and_then(|()| result.expect("the job has run"));
         lock(&collector).take(slot, result);
     }
 }
@@ -357,14 +359,14 @@ fn run_items(
     state: &mut CoreState,
     items: Vec<Item>,
     level: Level,
-    answer: oneshot::Sender<Vec<ItemResult>>,
+    reply_channel: oneshot::Sender<Vec<ItemResult>>,
 ) {
-    const CHUNK: usize = 16;
+    const PREFETCH_COUNT: usize = 16;
     let shared = OnceCell::new();
     let mut results = Vec::with_capacity(items.len());
     let mut items = items.into_iter();
     while !items.as_slice().is_empty() {
-        let (mut tokens, mut count) = ([Token::MIN; CHUNK], 0);
+        let (mut tokens, mut count) = ([Token::MIN; PREFETCH_COUNT], 0);
         for (token, item) in tokens.iter_mut().zip(items.as_slice()) {
             (*token, count) = (item.token, count + 1);
         }
@@ -375,11 +377,12 @@ fn run_items(
         }
     }
     match shared.into_inner() {
-        None => send(answer, results),
+        None => send(reply_channel, results),
         Some(shared) => {
             // No deferred item can have completed yet.
-            let left = results.iter().filter(|result| result.is_none()).count();
-            *lock(&shared) = Collector { results, left, answer: Some(answer) };
+            let pending_count = results.iter().filter(|result| result.is_none()).count();
+            *lock(&shared) =
+                Collector { results, pending_count, reply_channel: Some(reply_channel) };
         }
     }
 }
@@ -390,10 +393,10 @@ fn start_item(
     item: Item,
     slot: usize,
     level: Level,
-    shared: &OnceCell<Shared>,
+    shared: &OnceCell<SharedCollector>,
 ) -> Option<ItemResult> {
-    let late = |item, result| {
-        let collector = Arc::clone(shared.get_or_init(Shared::default));
+    let deferred = |item, result| {
+        let collector = Arc::clone(shared.get_or_init(SharedCollector::default));
         Box::new(DeferredItem { item, slot, result, level, collector })
     };
     match state.core.attempt(item.token, item.access(), |shard| run_item(shard, &item)) {
@@ -404,9 +407,9 @@ fn start_item(
             return Some(result);
         }
         Some(Done { result, hold: Some(hold) }) => {
-            state.core.finish(late(item, Some(result)), DurablePoints::from([hold]));
+            state.core.finish(deferred(item, Some(result)), DurablePoints::from([hold]));
         }
-        None => state.core.defer(late(item, None)),
+        None => state.core.defer(deferred(item, None)),
     }
     None
 }

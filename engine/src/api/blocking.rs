@@ -25,19 +25,19 @@ use crate::runtime::spin;
 pub struct Blocking {
     handle: Handle,
     /// The timeout of each call.
-    limit: Option<Duration>,
+    timeout: Option<Duration>,
 }
 
 impl Handle {
     /// Returns the blocking API, for threads without an executor.
     #[must_use]
     pub fn blocking(&self) -> Blocking {
-        Blocking { handle: self.clone(), limit: None }
+        Blocking { handle: self.clone(), timeout: None }
     }
 }
 
 impl Blocking {
-    /// Returns a handle whose calls fail with [`Error::TimedOut`] after `limit`. The timeout does
+    /// Returns a handle whose calls fail with [`Error::TimedOut`] after `timeout`. The timeout does
     /// not apply to iterators that a call returns. For futures, use the timeout of your runtime:
     /// `tokio::time::timeout(limit, store.get(key))`.
     ///
@@ -52,8 +52,8 @@ impl Blocking {
     /// # }
     /// ```
     #[must_use]
-    pub fn with_timeout(&self, limit: Duration) -> Self {
-        Self { limit: Some(limit), ..self.clone() }
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self.clone() }
     }
 
     /// Blocks until an async call of this engine completes, such as [`Handle::publish`] or a method
@@ -67,7 +67,7 @@ impl Blocking {
         &self,
         call: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
-        self.wait_or(Outcome::Unknown, call)
+        self.wait_with_outcome(Outcome::Unknown, call)
     }
 
     /// Blocks until a read-only call completes.
@@ -76,11 +76,11 @@ impl Blocking {
     ///
     /// As [`Blocking::wait`].
     fn read<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
-        self.wait_or(Outcome::NotApplied, call)
+        self.wait_with_outcome(Outcome::NotApplied, call)
     }
 
     /// Blocks until `call` completes. On timeout, fails with `Error::TimedOut` and `outcome`.
-    fn wait_or<T, E: From<Error>>(
+    fn wait_with_outcome<T, E: From<Error>>(
         &self,
         outcome: Outcome,
         call: impl Future<Output = Result<T, E>>,
@@ -95,8 +95,8 @@ impl Blocking {
             {
                 return result;
             }
-            let Some(limit) = self.limit else { return block_on(call) };
-            block_within(limit, call).unwrap_or_else(|| Err(Error::TimedOut { outcome }.into()))
+            let Some(timeout) = self.timeout else { return block_on(call) };
+            block_within(timeout, call).unwrap_or_else(|| Err(Error::TimedOut { outcome }.into()))
         })
     }
 
@@ -466,13 +466,13 @@ impl Blocking {
     }
 }
 
-/// Runs a future on this thread for at most `limit`. Returns `None` on timeout.
-pub(crate) fn block_within<T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
+/// Runs a future on this thread for at most `timeout`. Returns `None` on timeout.
+pub(crate) fn block_within<T>(timeout: Duration, future: impl Future<Output = T>) -> Option<T> {
     let (parker, unparker) = parking::pair();
     let waker = Waker::from(unparker);
     let mut context = Context::from_waker(&waker);
     // A timeout that overflows the clock is treated as no timeout.
-    let deadline = Instant::now().checked_add(limit);
+    let deadline = Instant::now().checked_add(timeout);
     let mut future = pin!(future);
     loop {
         if let Poll::Ready(output) = future.as_mut().poll(&mut context) {

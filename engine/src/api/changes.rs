@@ -32,7 +32,7 @@ pub(crate) struct ChangeLogs {
     /// Notified when there are new changes.
     event: Event,
     /// Set when the stream has ended.
-    is_over: AtomicBool,
+    is_closed: AtomicBool,
     /// For each core, true if it must be woken when there are new changes.
     cores: Vec<AtomicBool>,
 }
@@ -44,7 +44,7 @@ impl ChangeLogs {
         Self {
             readers: readers.collect(),
             event: Event::new(),
-            is_over: AtomicBool::new(false),
+            is_closed: AtomicBool::new(false),
             cores,
         }
     }
@@ -64,12 +64,14 @@ impl ChangeLogs {
     /// Returns the cores that serve change stream clients and may need to be woken.
     pub(crate) fn cores(&self) -> impl Iterator<Item = usize> {
         let cores = self.cores.iter().enumerate();
-        cores.filter(|(_, follows)| follows.load(Ordering::Relaxed)).map(|(core, _)| core)
+        cores
+            .filter(|(_, is_subscribed)| is_subscribed.load(Ordering::Relaxed))
+            .map(|(core, _)| core)
     }
 
     /// Ends the stream. Called once no core writes any more.
     pub(crate) fn end(&self) {
-        self.is_over.store(true, Ordering::Release);
+        self.is_closed.store(true, Ordering::Release);
         self.announce();
     }
 
@@ -218,8 +220,9 @@ impl Handle {
         let mut changes = self.changes()?;
         if cursor.run_id == self.node().run_id && cursor.next.len() == changes.next.len() {
             // Clamp positions that were never issued to the valid range.
-            let known = cursor.next.iter().map(|next| Sequence((*next).max(Sequence::FIRST.0)));
-            changes.next = known.zip(&changes.next).map(|(known, end)| known.min(*end)).collect();
+            let resumed = cursor.next.iter().map(|next| Sequence((*next).max(Sequence::FIRST.0)));
+            changes.next =
+                resumed.zip(&changes.next).map(|(resumed, end)| resumed.min(*end)).collect();
         } else {
             changes.lagged = (0..self.shard_count()).collect();
         }
@@ -252,14 +255,14 @@ impl fmt::Debug for Changes {
 impl Changes {
     /// Creates a consumer that starts at the current end of the stream.
     fn of(node: &Arc<Node>) -> Result<Self, Error> {
-        let followed = node.followed.as_ref().ok_or(Error::ChangeLogOff)?;
-        let shards = 0..followed.readers.len();
-        let next = shards.map(|shard| followed.reader(shard).next()).collect();
+        let change_logs = node.change_logs.as_ref().ok_or(Error::ChangeLogOff)?;
+        let shards = 0..change_logs.readers.len();
+        let next = shards.map(|shard| change_logs.reader(shard).next()).collect();
         Ok(Self::new(Arc::clone(node), next))
     }
 
-    fn followed(&self) -> &ChangeLogs {
-        self.node.followed.as_ref().expect("the change log is enabled")
+    fn change_logs(&self) -> &ChangeLogs {
+        self.node.change_logs.as_ref().expect("the change log is enabled")
     }
 
     fn new(node: Arc<Node>, next: Vec<Sequence>) -> Self {
@@ -290,7 +293,7 @@ impl Changes {
 
     /// Returns the next change if one is available, without waiting.
     pub fn try_next(&mut self) -> Option<Change> {
-        self.find(|found| match found {
+        self.find(|item| match item {
             ChangeItem::Changed(Mutation {
                 key,
                 value: Some(value),
@@ -322,30 +325,30 @@ impl Changes {
         })
     }
 
-    /// Like [`Changes::try_next`], but passes the borrowed item to `see` instead of copying it.
-    pub(crate) fn find<T>(&mut self, see: impl FnOnce(ChangeItem<'_>) -> T) -> Option<T> {
+    /// Like [`Changes::try_next`], but passes the borrowed item to `visit` instead of copying it.
+    pub(crate) fn find<T>(&mut self, visit: impl FnOnce(ChangeItem<'_>) -> T) -> Option<T> {
         if let Some(shard) = self.lagged.pop() {
-            return Some(see(ChangeItem::Lagged(shard)));
+            return Some(visit(ChangeItem::Lagged(shard)));
         }
-        let followed = self.node.followed.as_ref().expect("the change log is enabled");
+        let change_logs = self.node.change_logs.as_ref().expect("the change log is enabled");
         let shard_count = self.next.len();
         for _ in 0..shard_count {
             let shard = self.next_shard;
             let index = u16::try_from(shard).expect("shard indexes fit in 16 bits");
-            let reader = followed.reader(shard);
+            let reader = change_logs.reader(shard);
             loop {
-                let at = self.next[shard];
-                let seen = reader.read(at, &mut self.buffer);
+                let sequence = self.next[shard];
+                let seen = reader.read(sequence, &mut self.buffer);
                 self.next[shard] = match seen {
                     Seen::End => break,
                     Seen::Overrun { oldest } => oldest,
-                    Seen::Changed(_) | Seen::Cleared(_) => at.next(),
+                    Seen::Changed(_) | Seen::Cleared(_) => sequence.next(),
                 };
                 match seen {
-                    Seen::Overrun { .. } => return Some(see(ChangeItem::Lagged(index))),
-                    Seen::Cleared(_) => return Some(see(ChangeItem::Cleared(index))),
+                    Seen::Overrun { .. } => return Some(visit(ChangeItem::Lagged(index))),
+                    Seen::Cleared(_) => return Some(visit(ChangeItem::Cleared(index))),
                     Seen::Changed(it) if it.key.starts_with(&self.prefix) => {
-                        return Some(see(ChangeItem::Changed(it.without_receipts())));
+                        return Some(visit(ChangeItem::Changed(it.without_receipts())));
                     }
                     _ => {}
                 }
@@ -358,19 +361,19 @@ impl Changes {
     fn poll_change(&mut self, context: &mut Context<'_>) -> Poll<Option<Change>> {
         loop {
             let node = Arc::clone(&self.node);
-            let followed = node.followed.as_ref().expect("the change log is enabled");
+            let change_logs = node.change_logs.as_ref().expect("the change log is enabled");
             // Load the flag before reading, so that no change before the end of the stream is
             // missed.
-            let is_over = followed.is_over.load(Ordering::Acquire);
+            let is_closed = change_logs.is_closed.load(Ordering::Acquire);
             if let Some(change) = self.try_next() {
                 return Poll::Ready(Some(change));
             }
-            if is_over {
+            if is_closed {
                 return Poll::Ready(None);
             }
             match &mut self.listener {
                 // Check again after registering, because a change may have arrived in between.
-                None => self.listener = Some(followed.event.listen()),
+                None => self.listener = Some(change_logs.event.listen()),
                 Some(listener) => {
                     ready!(Pin::new(listener).poll(context));
                     self.listener = None;
@@ -387,13 +390,13 @@ impl Changes {
     pub(crate) fn on_core(node: &Arc<Node>, core: usize) -> Result<Self, Error> {
         let mut changes = Self::of(node)?;
         changes.core = Some(core);
-        changes.followed().cores[core].store(true, Ordering::Relaxed);
+        changes.change_logs().cores[core].store(true, Ordering::Relaxed);
         Ok(changes)
     }
 
     /// Returns true if an unread change is available.
     pub(crate) fn has_more(&self) -> bool {
-        let mut ends = self.followed().readers.iter().flat_map(OnceLock::get).zip(&self.next);
+        let mut ends = self.change_logs().readers.iter().flat_map(OnceLock::get).zip(&self.next);
         !self.lagged.is_empty() || ends.any(|(reader, next)| reader.next() > *next)
     }
 }
@@ -401,7 +404,7 @@ impl Changes {
 impl Drop for Changes {
     fn drop(&mut self) {
         if let Some(core) = self.core {
-            self.followed().cores[core].store(false, Ordering::Relaxed);
+            self.change_logs().cores[core].store(false, Ordering::Relaxed);
         }
     }
 }

@@ -56,7 +56,7 @@ pub(crate) fn update<T>(
 }
 
 /// Adapts a closure for `update` to `update_with`.
-pub(crate) fn keeping_expiry<T>(
+pub(crate) fn with_expiry_kept<T>(
     mut change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T),
 ) -> impl FnMut(Current<'_>) -> (Update, T) {
     move |current| {

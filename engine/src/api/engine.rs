@@ -69,7 +69,7 @@ impl Engine {
     /// that were available to the cores.
     #[must_use]
     pub fn cpus(&self) -> &[usize] {
-        &self.threads.node.places.cpus
+        &self.threads.node.cpu_claims.cpus
     }
 
     /// Stops accepting clients and calls, sends outstanding replies for up to five seconds, and

@@ -144,10 +144,11 @@ impl Handle {
             return Ok(health);
         }
         let cores = self.on_all_cores(core_health).await?;
-        let failed: Vec<u16> = cores.iter().flat_map(|it| &it.failed).copied().collect();
-        let knows_none = cores.iter().any(|it| it.unready.contains(&Unready::NoMember));
-        let full = cores.iter().find_map(|it| it.full).map(str::to_owned);
-        let is_new = cores.iter().any(|it| it.is_new);
+        let failed_shards: Vec<u16> =
+            cores.iter().flat_map(|it| &it.failed_shards).copied().collect();
+        let lacks_membership = cores.iter().any(|it| it.unready.contains(&Unready::NoMember));
+        let fullness_reason = cores.iter().find_map(|it| it.fullness_reason).map(str::to_owned);
+        let is_starting = cores.iter().any(|it| it.is_starting);
         let stuck: Vec<String> = cores.iter().filter_map(|it| it.stuck.clone()).collect();
         let lacks_quorum = |reasons: &Vec<Unready>| {
             reasons.iter().any(|reason| matches!(reason, Unready::NoQuorum(_)))
@@ -156,15 +157,15 @@ impl Handle {
         let mut lines = unready_lines(cores.into_iter().flat_map(|it| it.unready));
         if let Some(cluster) = self.node().cluster {
             match cluster.join_problem(self).await {
-                Ok(Some(why)) => lines.push(why),
+                Ok(Some(reason)) => lines.push(reason),
                 // The node is a member, but its cores do not have the cluster state yet.
-                Ok(None) if knows_none => lines.push("the node is starting".to_owned()),
+                Ok(None) if lacks_membership => lines.push("the node is starting".to_owned()),
                 _ => {}
             }
         }
-        if !failed.is_empty() {
+        if !failed_shards.is_empty() {
             lines.push(format!(
-                "these shards reject writes because their WAL has failed: {failed:?}; see the node's \
+                "these shards reject writes because their WAL has failed: {failed_shards:?}; see the node's \
                  log, then restart it"
             ));
         }
@@ -173,11 +174,11 @@ impl Handle {
         }
         if !lines.is_empty() {
             // A full disk or memory may be why the node cannot catch up.
-            lines.extend(full.clone());
+            lines.extend(fullness_reason.clone());
         }
         health.unready = lines;
         let is_draining = self.node().draining.load(Ordering::Acquire);
-        health.turns_away = is_draining || is_new;
+        health.turns_away = is_draining || is_starting;
         if is_draining {
             health.degraded.push("draining: clients should use other nodes".to_owned());
         }
@@ -187,8 +188,8 @@ impl Handle {
             }
             health.degraded.extend(stuck);
             health.degraded.extend(self.node().snapshots.upload_problem());
-            health.degraded.extend(full.clone());
-            health.writes_refused = full;
+            health.degraded.extend(fullness_reason.clone());
+            health.writes_refused = fullness_reason;
         }
         Ok(health)
     }
@@ -202,14 +203,14 @@ impl Handle {
     /// [`Error::Closed`], or [`Error::CoreStopped`] if a core stops during the call.
     pub async fn drain(&self, is_draining: bool) -> Result<(), Error> {
         self.node().draining.store(is_draining, Ordering::Release);
-        let collect_health = move |state: &mut CoreState| {
+        let apply_draining = move |state: &mut CoreState| {
             state
                 .core
                 .replication
                 .iter_mut()
                 .for_each(|replication| replication.set_draining(is_draining));
         };
-        self.on_all_cores(collect_health).await?;
+        self.on_all_cores(apply_draining).await?;
         tracing::info!(is_draining, "drain state changed");
         Ok(())
     }
@@ -239,11 +240,11 @@ impl Handle {
     pub async fn core_stopped(&self) -> usize {
         loop {
             // Register before checking, so that a core that stops in between is not missed.
-            let stops = self.node().core_stops.listen();
+            let listener = self.node().core_stops.listen();
             if let Some(core) = self.stopped_cores().first() {
                 return *core;
             }
-            stops.await;
+            listener.await;
         }
     }
 
@@ -265,13 +266,13 @@ impl Handle {
     ///
     /// As [`Handle::health`].
     pub async fn metrics(&self) -> Result<String, Error> {
-        self.metrics_of(false).await
+        self.render_metrics(false).await
     }
 
-    /// Like [`Handle::metrics`], with per-core series if `has_cores` is true.
-    pub(crate) async fn metrics_of(&self, has_cores: bool) -> Result<String, Error> {
+    /// Like [`Handle::metrics`], with per-core series if `per_core` is true.
+    pub(crate) async fn render_metrics(&self, per_core: bool) -> Result<String, Error> {
         let totals = Totals::collect(self).await?;
-        let mut text = prometheus(self, &totals, has_cores);
+        let mut text = prometheus(self, &totals, per_core);
         text.push_str(&self.node().plugin.metrics(self).await?);
         Ok(text)
     }
@@ -287,11 +288,11 @@ impl Handle {
 /// The health of one core.
 struct CoreHealth {
     /// Shards whose WAL has failed.
-    failed: Vec<u16>,
+    failed_shards: Vec<u16>,
     unready: Vec<Unready>,
-    full: Option<&'static str>,
+    fullness_reason: Option<&'static str>,
     /// True if the other members are still learning that this node is up.
-    is_new: bool,
+    is_starting: bool,
     /// Describes requests that have waited unusually long for the disk.
     stuck: Option<String>,
 }
@@ -301,17 +302,17 @@ fn core_health(state: &mut CoreState) -> CoreHealth {
     let CoreState { id, core, .. } = state;
     let (shards, replication, stuck) = (&core.shards, &core.replication, core.stuck(now.at));
     let count = stuck.len();
-    let failed = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);
+    let failed_shards = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);
     let stuck = stuck.into_iter().max_by_key(|it| it.waited).map(|Stuck { name, waited }| {
         let waited = humantime::format_duration(Duration::from_secs(waited.as_secs()));
         let others = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
         format!("core {id}: {name} has been waiting on the disk for {waited}{others}")
     });
     CoreHealth {
-        failed: failed.collect(),
+        failed_shards: failed_shards.collect(),
         unready: replication.as_ref().map_or_else(Vec::new, |it| it.unready(now, shards)),
-        full: shards.fullness(),
-        is_new: replication.as_ref().is_some_and(|it| it.is_recently_started(now)),
+        fullness_reason: shards.fullness(),
+        is_starting: replication.as_ref().is_some_and(|it| it.is_recently_started(now)),
         stuck,
     }
 }
@@ -334,8 +335,8 @@ fn unready_lines(reasons: impl Iterator<Item = Unready>) -> Vec<String> {
                 continue;
             }
             Unready::Clearing => "a FLUSHALL is still being applied on this node",
-            Unready::Clocks(why) => {
-                lines.insert(why.to_string());
+            Unready::Clocks(reason) => {
+                lines.insert(reason.to_string());
                 continue;
             }
             Unready::NoQuorum(count) => {

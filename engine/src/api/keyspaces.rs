@@ -44,7 +44,7 @@ const SWEEP_BATCH: usize = 256;
 pub(crate) struct Keyspaces {
     /// The catalog as last written by this process. It is the fallback if the catalog key was
     /// evicted, which can happen only on a standalone node.
-    written: Arc<Mutex<Option<String>>>,
+    written_catalog: Arc<Mutex<Option<String>>>,
     /// Number of sweeps requested and not yet completed.
     sweep_count: AtomicUsize,
     /// True once the catalog has been checked for a sweep that an earlier process left unfinished.
@@ -67,7 +67,9 @@ impl Catalog {
             let unswept_count = count.parse().ok().filter(|_| lines.lines().all(is_entry))?;
             Some(Self { unswept_count, lines: lines.to_owned() })
         };
-        parts.and_then(parse).ok_or_else(|| refusal(&format!("`{CATALOG_KEY}` was overwritten")))
+        parts
+            .and_then(parse)
+            .ok_or_else(|| keyspace_error(&format!("`{CATALOG_KEY}` was overwritten")))
     }
 
     /// Iterates over the ID and name of each keyspace.
@@ -87,7 +89,7 @@ impl Catalog {
             let _ = writeln!(self.lines, "{id:0ID_DIGITS$x} {name}");
         }
         self.prefix_of(name).ok_or_else(|| {
-            refusal(&format!("the limit of {KEYSPACE_COUNT_MAX} keyspaces is reached"))
+            keyspace_error(&format!("the limit of {KEYSPACE_COUNT_MAX} keyspaces is reached"))
         })
     }
 
@@ -110,7 +112,7 @@ impl Catalog {
     }
 }
 
-fn refusal(reason: &str) -> Error {
+fn keyspace_error(reason: &str) -> Error {
     Error::Keyspace(reason.into())
 }
 
@@ -139,7 +141,7 @@ impl Handle {
         if !(1..=NAME_BYTES_MAX).contains(&name.len()) || name.contains(char::is_control) {
             let rule =
                 format!("a name must be 1 to {NAME_BYTES_MAX} bytes without control characters");
-            return Err(refusal(&rule));
+            return Err(keyspace_error(&rule));
         }
         Ok(Keyspace { handle: self.clone(), name: name.into() })
     }
@@ -191,7 +193,7 @@ impl Handle {
     /// Reads the catalog, falling back to the last one written if its key does not exist.
     async fn catalog(&self) -> Result<Catalog, Error> {
         let stored = self.stored_catalog().await?;
-        stored.map_or_else(|| last_written(&self.node().keyspaces.written), Ok)
+        stored.map_or_else(|| last_written(&self.node().keyspaces.written_catalog), Ok)
     }
 
     /// Updates the catalog atomically and durably, because writes on other shards depend on it.
@@ -199,14 +201,16 @@ impl Handle {
         &self,
         mut change: impl FnMut(&mut Catalog) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let (written, is_standalone) =
-            (Arc::clone(&self.node().keyspaces.written), !self.is_replicated());
+        let (written_catalog, is_standalone) =
+            (Arc::clone(&self.node().keyspaces.written_catalog), !self.is_replicated());
         let mut attempt = move |stored: Option<&[u8]>| {
-            let mut catalog = stored.map_or_else(|| last_written(&written), Catalog::parse)?;
+            let mut catalog =
+                stored.map_or_else(|| last_written(&written_catalog), Catalog::parse)?;
             let result = change(&mut catalog)?;
             let text = format!("{}\n{}", catalog.unswept_count, catalog.lines);
             if is_standalone {
-                *written.lock().unwrap_or_else(PoisonError::into_inner) = Some(text.clone());
+                *written_catalog.lock().unwrap_or_else(PoisonError::into_inner) =
+                    Some(text.clone());
             }
             Ok((Update::Set(text.into_bytes(), Expiry::Never), Ok(result)))
         };
@@ -221,7 +225,7 @@ impl Handle {
     async fn start_sweep(&self) {
         // Unlike a task's handle, this handle's calls fail at shutdown, which stops the sweep.
         let handle = Self::new(self.node()).at_level(Level::Linearizable);
-        let sweeps = move |_| async move {
+        let run_sweeps = move |_| async move {
             let count = &handle.node().keyspaces.sweep_count;
             let mut requested = usize::from(count.fetch_add(1, Ordering::AcqRel) == 0);
             while requested > 0 {
@@ -235,7 +239,7 @@ impl Handle {
             }
         };
         // This fails only at shutdown, and the catalog still records that a sweep is due.
-        let _ = self.spawn_on(CATALOG_KEY, sweeps).await;
+        let _ = self.spawn_on(CATALOG_KEY, run_sweeps).await;
     }
 
     /// Deletes the keys of dropped keyspaces. The future is boxed because it is recursive: reading
@@ -245,39 +249,42 @@ impl Handle {
             let (due_count, mut keys) =
                 (self.catalog().await?.unswept_count, self.keys().prefix(KEY_PREFIX));
             loop {
-                let mut seen = Vec::new();
-                while seen.len() < SWEEP_BATCH
+                let mut batch_keys = Vec::new();
+                while batch_keys.len() < SWEEP_BATCH
                     && let Some(key) = keys.next().await?
                 {
-                    seen.push(key);
+                    batch_keys.push(key);
                 }
-                if seen.is_empty() {
+                if batch_keys.is_empty() {
                     break;
                 }
                 let catalog = self.catalog().await?;
-                seen.retain(|key| catalog.is_garbage(key));
-                if seen.is_empty() {
+                batch_keys.retain(|key| catalog.is_garbage(key));
+                if batch_keys.is_empty() {
                     continue;
                 }
                 // Make the drop durable before deleting keys, so that a crash cannot undo it.
                 self.sync().await?;
-                let batch = seen.into_iter().fold(self.batch(), |batch, key| batch.delete(key));
+                let batch =
+                    batch_keys.into_iter().fold(self.batch(), |batch, key| batch.delete(key));
                 batch.run().await.into_iter().try_for_each(|result| result.map(drop))?;
             }
             // Make the deletions durable before the catalog records the sweep as done.
             self.sync().await?;
-            let note = move |catalog: &mut Catalog| {
+            let record_sweep = move |catalog: &mut Catalog| {
                 catalog.unswept_count = catalog.unswept_count.saturating_sub(due_count);
                 Ok(())
             };
-            self.change_catalog(note).await
+            self.change_catalog(record_sweep).await
         })
     }
 }
 
-fn last_written(written: &Mutex<Option<String>>) -> Result<Catalog, Error> {
-    let written = written.lock().unwrap_or_else(PoisonError::into_inner);
-    written.as_ref().map_or_else(|| Ok(Catalog::default()), |text| Catalog::parse(text.as_bytes()))
+fn last_written(written_catalog: &Mutex<Option<String>>) -> Result<Catalog, Error> {
+    let written_catalog = written_catalog.lock().unwrap_or_else(PoisonError::into_inner);
+    written_catalog
+        .as_ref()
+        .map_or_else(|| Ok(Catalog::default()), |text| Catalog::parse(text.as_bytes()))
 }
 
 /// A named set of keys. See [`Handle::keyspace`]. After a drop it is empty and can be used again.
@@ -409,7 +416,10 @@ mod tests {
         let mut catalog = Catalog::default();
         (0..256).for_each(|id| drop(catalog.add(&id.to_string(), id).unwrap()));
         assert_eq!(catalog.add("7", 999).unwrap(), b"gridkv:keyspace:0000000000000007:");
-        assert_eq!(catalog.add("new", 999), Err(refusal("the limit of 256 keyspaces is reached")));
+        assert_eq!(
+            catalog.add("new", 999),
+            Err(keyspace_error("the limit of 256 keyspaces is reached"))
+        );
         assert!(catalog.remove("7") && catalog.add("new", 999).is_ok());
         assert!(catalog.is_garbage(b"gridkv:keyspace:0000000000000007:key"));
         assert!(!catalog.is_garbage(b"gridkv:keyspace:0000000000000008:key"));

@@ -20,15 +20,15 @@ pub(crate) struct Permit<'a> {
 impl Loads {
     /// Acquires the permit for a key. If another caller holds it, waits until it is released and
     /// returns `None`.
-    pub(crate) async fn begin_or_wait<'a>(&'a self, key: &'a [u8]) -> Option<Permit<'a>> {
-        let ended = match self.lock().entry(key.to_vec()) {
+    pub(crate) async fn acquire_or_wait<'a>(&'a self, key: &'a [u8]) -> Option<Permit<'a>> {
+        let released = match self.lock().entry(key.to_vec()) {
             Entry::Occupied(load) => load.get().listen(),
-            Entry::Vacant(place) => {
-                place.insert(Event::new());
+            Entry::Vacant(vacant) => {
+                vacant.insert(Event::new());
                 return Some(Permit { loads: self, key });
             }
         };
-        ended.await;
+        released.await;
         None
     }
 

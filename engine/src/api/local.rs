@@ -62,7 +62,7 @@ impl Local {
     /// Returns true if this core owns `key`.
     #[must_use]
     pub fn owns(&self, key: impl AsRef<[u8]>) -> bool {
-        self.is_own(self.handle.token_of(key.as_ref()))
+        self.owns_token(self.handle.token_of(key.as_ref()))
     }
 
     /// Returns a handle to the same store, for calls that involve other cores or many keys.
@@ -85,9 +85,9 @@ impl Local {
     /// Panics if called on the thread of a [`LocalCore`](crate::LocalCore) outside its tasks and
     /// its `block_on`.
     pub fn spawn<T: 'static>(&self, task: impl Future<Output = T> + 'static) -> JoinHandle<T> {
-        let (sender, answer) = oneshot::async_channel();
-        self.shard_access.spawn(report(task, sender));
-        JoinHandle { answer }
+        let (sender, receiver) = oneshot::async_channel();
+        self.shard_access.spawn(run_and_report(task, sender));
+        JoinHandle { receiver }
     }
 
     /// Sleeps for `time` while the core does other work.
@@ -133,7 +133,7 @@ impl Local {
         if self.handle.is_replicated() {
             return Err(Error::Replicated);
         }
-        if !self.is_own(token) {
+        if !self.owns_token(token) {
             return Err(Error::WrongShard);
         }
         let done = self.run(token, |shard| shard.reading_now(work))?;
@@ -154,7 +154,7 @@ impl Local {
     ) -> Result<T, E> {
         let key = key.as_ref();
         let run = |shard: &mut Shard| Ok(closure::transaction(shard, key, &mut work));
-        match self.try_own(Access::Any, key, run).await {
+        match self.try_locally(Access::Any, key, run).await {
             Some(result) => result?,
             None => self.handle.transaction(key, work).await,
         }
@@ -170,7 +170,7 @@ impl Local {
         key: impl AsRef<[u8]>,
         change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
     ) -> Result<T, Error> {
-        self.update_with(key, closure::keeping_expiry(change)).await
+        self.update_with(key, closure::with_expiry_kept(change)).await
     }
 
     /// Updates the value and expiry of a key atomically. See [`Handle::update_with`].
@@ -226,7 +226,8 @@ impl Local {
     /// As [`Handle::set`].
     pub async fn set(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
         let (key, value) = (key.as_ref(), value.as_ref());
-        if let Some(result) = self.try_own(Access::Write, key, |shard| shard.set(key, value)).await
+        if let Some(result) =
+            self.try_locally(Access::Write, key, |shard| shard.set(key, value)).await
         {
             return result;
         }
@@ -246,7 +247,7 @@ impl Local {
     ) -> Result<SetOutcome, Error> {
         let (key, value) = (key.as_ref(), value.as_ref());
         let set = |shard: &mut Shard| shard.set_with(key, value, &options);
-        if let Some(result) = self.try_own(Access::Write, key, set).await {
+        if let Some(result) = self.try_locally(Access::Write, key, set).await {
             return result;
         }
         self.handle.set_with(key, value, options).await
@@ -298,7 +299,7 @@ impl Local {
     ) -> Result<usize, Error> {
         let (key, suffix) = (key.as_ref(), suffix.as_ref());
         if let Some(result) =
-            self.try_own(Access::Write, key, |shard| shard.append(key, suffix)).await
+            self.try_locally(Access::Write, key, |shard| shard.append(key, suffix)).await
         {
             return result;
         }
@@ -335,7 +336,7 @@ impl Local {
         self.apply(Access::Write, key.as_ref(), expire).await
     }
 
-    fn is_own(&self, token: Token) -> bool {
+    fn owns_token(&self, token: Token) -> bool {
         self.handle.node().layout.core_of(token) == self.core()
     }
 
@@ -346,7 +347,7 @@ impl Local {
         key: &[u8],
         mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        match self.try_own(access, key, |shard| work(shard, key)).await {
+        match self.try_locally(access, key, |shard| work(shard, key)).await {
             Some(result) => result,
             None => self.handle.on_owner(access, key.to_vec(), work).await,
         }
@@ -355,14 +356,14 @@ impl Local {
     /// Runs `work` with the shard of a key and waits until the result is durable enough to return.
     /// Returns `None`, with nothing changed, if `work` must wait for other requests or the disk, or
     /// if the key is replicated or owned by another core.
-    async fn try_own<T>(
+    async fn try_locally<T>(
         &self,
         access: Access,
         key: &[u8],
         work: impl FnOnce(&mut Shard) -> Result<T, Error>,
     ) -> Option<Result<T, Error>> {
         let token = self.handle.token_of(key);
-        if !self.is_own(token) || !self.shard_access.is_free(token, access) {
+        if !self.owns_token(token) || !self.shard_access.is_free(token, access) {
             return None;
         }
         match self.run(token, work).transpose()? {
@@ -381,21 +382,21 @@ impl Local {
         self.shard_access.with_shard(token, |shard| {
             shard.refresh_time();
             let done = shard.attempt(work);
-            shard.forget_wait();
+            shard.discard_wait();
             done
         })
     }
 
     /// Waits until the WAL is durable up to the given point.
     async fn wait_for(&self, hold: DurablePoint) -> Result<(), Error> {
-        let held = self.handle.on_shards(self.core(), move |shards| shards.hold(hold)).await;
+        let synced = self.handle.on_shards(self.core(), move |shards| shards.hold(hold)).await;
         // The work has been applied, so a failure to wait for the WAL means an unknown outcome.
-        held.map_err(|error| if error == Error::OnCore { Error::Interrupted } else { error })
+        synced.map_err(|error| if error == Error::OnCore { Error::Interrupted } else { error })
     }
 }
 
 /// Runs a task and sends its result or panic to a [`JoinHandle`].
-pub(crate) async fn report<T>(
+pub(crate) async fn run_and_report<T>(
     task: impl Future<Output = T>,
     sender: oneshot::Sender<Result<T, Error>>,
 ) {
@@ -408,7 +409,7 @@ pub(crate) async fn report<T>(
 /// task.
 #[derive(Debug)]
 pub struct JoinHandle<T> {
-    pub(crate) answer: oneshot::AsyncReceiver<Result<T, Error>>,
+    pub(crate) receiver: oneshot::AsyncReceiver<Result<T, Error>>,
 }
 
 impl<T> Future for JoinHandle<T> {
@@ -418,7 +419,7 @@ impl<T> Future for JoinHandle<T> {
         mut self: Pin<&mut Self>,
         context: &mut std::task::Context<'_>,
     ) -> std::task::Poll<Self::Output> {
-        let answer = Pin::new(&mut self.answer).poll(context);
-        answer.map(|result| result.unwrap_or(Err(Error::Interrupted)))
+        let receiver = Pin::new(&mut self.receiver).poll(context);
+        receiver.map(|result| result.unwrap_or(Err(Error::Interrupted)))
     }
 }

@@ -134,7 +134,7 @@ impl Handle {
             });
         }
         let core = self.node().layout.core_of(self.token_of(&channel));
-        let (sender, answer) = oneshot::async_channel();
+        let (sender, reply) = oneshot::async_channel();
         let publish = move |state: &mut CoreState| {
             let routing = &mut state.routing;
             let count = routing.router.publish(
@@ -144,15 +144,15 @@ impl Handle {
                 &payload,
             );
             // The receiver may have been dropped.
-            let answer = move |_: &mut CoreState| _ = sender.send(count);
+            let reply = move |_: &mut CoreState| _ = sender.send(count);
             if routing.router.is_congested() {
-                routing.held.push(Box::new(answer));
+                routing.held.push(Box::new(reply));
             } else {
-                answer(state);
+                reply(state);
             }
         };
         self.post(core, mailbox::Message::Call(Box::new(publish))).await?;
-        self.wait_for(answer).await.map_err(|_| Error::Interrupted)
+        self.wait_for(reply).await.map_err(|_| Error::Interrupted)
     }
 
     /// Subscribes to the messages published on a channel after this call. See [`Handle::publish`].
@@ -186,14 +186,14 @@ impl Handle {
             queue: Mutex::default(),
         });
         self.node().pubsub.directory.add(&inbox.topic, Subscriber::Listener(inbox.clone()));
-        let subscription = Subscription { handle: self.clone(), inbox, stops: None };
-        let (sender, answer) = oneshot::async_channel();
+        let subscription = Subscription { handle: self.clone(), inbox, stop_listener: None };
+        let (sender, reply) = oneshot::async_channel();
         // The receiver may have been dropped.
         let wait = move |state: &mut CoreState| {
             state.when_confirmed(Box::new(move |_: &mut CoreState| _ = sender.send(())));
         };
         self.post(0, mailbox::Message::Call(Box::new(wait))).await?;
-        answer.await.map(|()| subscription).map_err(|_| Error::Interrupted)
+        reply.await.map(|()| subscription).map_err(|_| Error::Interrupted)
     }
 }
 
@@ -205,7 +205,7 @@ impl Handle {
 pub struct Subscription {
     handle: Handle,
     inbox: Arc<Inbox>,
-    stops: Option<EventListener>,
+    stop_listener: Option<EventListener>,
 }
 
 impl fmt::Debug for Subscription {
@@ -243,19 +243,19 @@ impl Subscription {
     fn poll_message(&mut self, context: &mut Context<'_>) -> Poll<Option<Message>> {
         loop {
             // Check before reading, so that no message before the end of the stream is missed.
-            let is_over =
+            let is_finished =
                 self.handle.node().ports.iter().all(Port::is_stopped) || self.is_cut_off();
             self.inbox.queue().waker = Some(context.waker().clone());
             let message = self.try_next();
-            if message.is_some() || is_over {
+            if message.is_some() || is_finished {
                 return Poll::Ready(message);
             }
-            match &mut self.stops {
+            match &mut self.stop_listener {
                 // Check again after registering, because the engine may have stopped in between.
-                None => self.stops = Some(self.handle.node().core_stops.listen()),
-                Some(stops) => {
-                    ready!(Pin::new(stops).poll(context));
-                    self.stops = None;
+                None => self.stop_listener = Some(self.handle.node().core_stops.listen()),
+                Some(stop_listener) => {
+                    ready!(Pin::new(stop_listener).poll(context));
+                    self.stop_listener = None;
                 }
             }
         }

@@ -12,7 +12,7 @@ use crate::config::{Config, OPTIONS};
 use crate::runtime::state::CoreState;
 
 /// The options that can be changed without a restart.
-const CHANGEABLE: [&str; 16] = [
+const DYNAMIC_OPTIONS: [&str; 16] = [
     "client_timeout",
     "cluster_secret",
     "durability",
@@ -51,18 +51,21 @@ impl From<Error> for ChangeError {
 impl Handle {
     /// Changes options on all cores. Either all changes are applied or none.
     pub(crate) async fn change(&self, changes: NewValues) -> Result<(), ChangeError> {
-        let mut trial = self.on_core(0, |state: &mut CoreState| state.settings.clone()).await?;
-        for (at, (name, value)) in changes.iter().enumerate() {
-            let refused = |why| ChangeError::Refused(at, why);
-            trial.parse(name, value).map_err(|expected| refused(expected.unwrap_or_default()))?;
-            refusal(&self.node().config, &trial).map_or(Ok(()), |why| Err(refused(why)))?;
+        let mut candidate = self.on_core(0, |state: &mut CoreState| state.settings.clone()).await?;
+        for (index, (name, value)) in changes.iter().enumerate() {
+            let reject = |reason| ChangeError::Refused(index, reason);
+            candidate
+                .parse(name, value)
+                .map_err(|expected| reject(expected.unwrap_or_default()))?;
+            rejection_reason(&self.node().config, &candidate)
+                .map_or(Ok(()), |reason| Err(reject(reason)))?;
         }
         let names: Vec<&str> = changes.iter().map(|(name, _)| *name).collect();
-        let reconfigured = self.node().plugin.reconfigure(self, &names, &trial).await;
-        reconfigured.map_err(|(at, why)| ChangeError::Refused(at, why))?;
+        let reconfigured = self.node().plugin.reconfigure(self, &names, &candidate).await;
+        reconfigured.map_err(|(index, reason)| ChangeError::Refused(index, reason))?;
         if names.contains(&"log") {
             let mut log = self.node().log.lock().unwrap_or_else(PoisonError::into_inner);
-            log.clone_from(&trial.log);
+            log.clone_from(&candidate.log);
         }
         let apply = move |state: &mut CoreState| apply(state, &changes);
         self.on_all_cores(apply).await?;
@@ -90,43 +93,43 @@ impl Engine {
     /// changed. If it describes a problem with the ACL file, the users are unchanged.
     pub fn reload(&self, config: &Config) -> Result<ReloadReport, String> {
         let handle = self.handle();
-        let present = block_on(handle.on_core(0, |state: &mut CoreState| state.settings.clone()));
-        let present = present.map_err(|error| error.to_string())?;
+        let current = block_on(handle.on_core(0, |state: &mut CoreState| state.settings.clone()));
+        let current = current.map_err(|error| error.to_string())?;
         // Apply the same defaults as at startup: a cache evicts even if its configuration does not
         // set `eviction`.
         let mut config = config.clone();
-        config.set_retention(present.retention).map_err(|error| error.to_string())?;
-        let mut reloaded = ReloadReport::default();
+        config.set_retention(current.retention).map_err(|error| error.to_string())?;
+        let mut report = ReloadReport::default();
         let mut changes = NewValues::new();
         for option in OPTIONS {
-            let (old, new) = (present.text(option.name), config.text(option.name));
+            let (old, new) = (current.text(option.name), config.text(option.name));
             if old == new {
                 continue;
             }
-            if CHANGEABLE.contains(&option.name) {
-                reloaded.changed.push(option.name);
+            if DYNAMIC_OPTIONS.contains(&option.name) {
+                report.changed.push(option.name);
                 changes.push((option.name, new.unwrap_or_default()));
             } else {
-                reloaded.needs_restart.push(option.name);
+                report.needs_restart.push(option.name);
             }
         }
-        block_on(handle.change(changes)).map_err(|unchanged| match unchanged {
-            ChangeError::Refused(at, why) => format!("{}: {why}", reloaded.changed[at]),
+        block_on(handle.change(changes)).map_err(|change_error| match change_error {
+            ChangeError::Refused(index, reason) => format!("{}: {reason}", report.changed[index]),
             ChangeError::Failed(error) => error.to_string(),
         })?;
         // The path is unchanged, but the file may contain different secrets.
         let secret = &config.cluster.secret;
-        if secret.starts_with("file:") && *secret == present.cluster.secret {
-            let same = vec![("cluster_secret", secret.clone())];
-            block_on(handle.change(same)).map_err(|unchanged| match unchanged {
-                ChangeError::Refused(_, why) => format!("cluster_secret: {why}"),
+        if secret.starts_with("file:") && *secret == current.cluster.secret {
+            let secret_change = vec![("cluster_secret", secret.clone())];
+            block_on(handle.change(secret_change)).map_err(|change_error| match change_error {
+                ChangeError::Refused(_, reason) => format!("cluster_secret: {reason}"),
                 ChangeError::Failed(error) => error.to_string(),
             })?;
         }
-        if config.acl_file.is_some() && config.acl_file == present.acl_file {
+        if config.acl_file.is_some() && config.acl_file == current.acl_file {
             handle.node().plugin.reload_users(handle.node())?;
         }
-        Ok(reloaded)
+        Ok(report)
     }
 
     /// Returns the current log filter ([`Config::log`]). Clients can change it with
@@ -138,16 +141,18 @@ impl Engine {
 }
 
 /// Returns the reason why a running node cannot switch to these settings, if there is one.
-fn refusal(started_with: &Config, wanted: &Config) -> Option<String> {
-    if wanted.eviction != Eviction::Refuse && started_with.cluster.address.is_some() {
+fn rejection_reason(started_with: &Config, requested: &Config) -> Option<String> {
+    if requested.eviction != Eviction::Refuse && started_with.cluster.address.is_some() {
         return Some(
             "eviction requires a standalone node: replicas would restore evicted keys".to_owned(),
         );
     }
     // A store syncs at the interval that it was opened with, and more often only on request.
-    let is_possible = match (started_with.durability, wanted.durability) {
+    let is_possible = match (started_with.durability, requested.durability) {
         (Durability::Commit, _) | (_, Durability::Commit | Durability::None) => true,
-        (Durability::Interval(often), Durability::Interval(seldom)) => often <= seldom,
+        (Durability::Interval(initial_interval), Durability::Interval(requested_interval)) => {
+            initial_interval <= requested_interval
+        }
         (Durability::None, Durability::Interval(_)) => false,
     };
     let started_with = started_with.text("durability").unwrap_or_default();
@@ -195,13 +200,13 @@ mod tests {
         config.set("max_memory", "64MiB").unwrap();
         config.set("log", "debug").unwrap();
         config.set("idle", "park").unwrap();
-        let reloaded = engine.reload(&config).unwrap();
-        assert_eq!(reloaded.changed, ["max_memory", "log"]);
-        assert_eq!(reloaded.needs_restart, ["idle"]);
+        let report = engine.reload(&config).unwrap();
+        assert_eq!(report.changed, ["max_memory", "log"]);
+        assert_eq!(report.needs_restart, ["idle"]);
         assert_eq!(engine.log_filter(), "debug");
-        let present =
+        let current =
             block_on(engine.handle().on_core(0, |state: &mut CoreState| state.settings.max_memory));
-        assert_eq!(present, Ok(Some(64 << 20)));
+        assert_eq!(current, Ok(Some(64 << 20)));
         engine.shutdown().unwrap();
     }
 }

@@ -58,13 +58,13 @@ use crate::runtime::state::CoreState;
 
 /// Maximum wait for the wall clock, which passes the cut within a millisecond unless it was set
 /// back.
-const WALL_LIMIT: Duration = Duration::from_millis(20);
+const WALL_CLOCK_WAIT_MAX: Duration = Duration::from_millis(20);
 
 /// Maximum wait for a cut that is in the future.
-const CUT_LIMIT: Duration = Duration::from_secs(10);
+const CUT_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum delay before retrying a scheduled snapshot that could not be started.
-const RETRY: Duration = Duration::from_secs(10);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 
 /// A completed snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,7 +139,7 @@ pub(crate) struct Snapshots {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SnapshotMetrics {
     /// The start time of the snapshot in progress, if any.
-    pub(crate) begun_at: Option<Instant>,
+    pub(crate) started_at: Option<Instant>,
     /// The time at which the last successful snapshot was requested, or the node's start time if
     /// there has been none.
     pub(crate) saved_at: WallTime,
@@ -161,7 +161,7 @@ struct SnapshotState {
     /// The time at which the next scheduled snapshot is due.
     due_at: Option<Instant>,
     /// The number of scheduled cluster-wide snapshots for which this node has started its part.
-    shared_count: u64,
+    cluster_wide_count: u64,
     /// Set when this node's part of a scheduled cluster-wide snapshot has failed, for example
     /// during rebalancing. The node then takes a local snapshot instead.
     needs_local_snapshot: bool,
@@ -170,7 +170,7 @@ struct SnapshotState {
 }
 
 /// Receives the result of a snapshot.
-type Outcome = oneshot::AsyncReceiver<Result<SnapshotInfo, SnapshotError>>;
+type ResultReceiver = oneshot::AsyncReceiver<Result<SnapshotInfo, SnapshotError>>;
 
 impl Snapshots {
     /// Creates the snapshot state. The schedule continues from the most recent scheduled snapshot
@@ -180,13 +180,15 @@ impl Snapshots {
         started_at: WallTime,
         config: &Config,
     ) -> Result<Self, OpenError> {
-        let every = config.snapshot_every;
+        let interval = config.snapshot_every;
         let latest = data.and_then(|data| data.directory().snapshots_of(SCHEDULED).pop());
-        let age = latest.and_then(|(_, made_at)| made_at.elapsed().ok());
-        let left = every.map(|every| age.map_or(every, |age| every.saturating_sub(age)));
-        let due_at = left.filter(|_| data.is_some()).map(|left| Instant::now() + left);
+        let age = latest.and_then(|(_, modified_at)| modified_at.elapsed().ok());
+        let remaining =
+            interval.map(|interval| age.map_or(interval, |age| interval.saturating_sub(age)));
+        let due_at =
+            remaining.filter(|_| data.is_some()).map(|remaining| Instant::now() + remaining);
         let metrics = SnapshotMetrics {
-            begun_at: None,
+            started_at: None,
             saved_at: started_at,
             succeeded: true,
             took: None,
@@ -198,7 +200,7 @@ impl Snapshots {
             part: None,
             thread: None,
             due_at,
-            shared_count: 0,
+            cluster_wide_count: 0,
             needs_local_snapshot: false,
             requester: None,
         });
@@ -208,56 +210,60 @@ impl Snapshots {
 
     /// Starts a scheduled snapshot if one is due.
     pub(crate) fn start_if_due(&self, node: &Arc<Node>) {
-        let Some(every) = node.config.snapshot_every else { return };
+        let Some(interval) = node.config.snapshot_every else { return };
         if std::mem::take(&mut self.state().needs_local_snapshot) {
-            return self.take_local(&Handle::of_command(node), every);
+            return self.take_local(&Handle::for_command(node), interval);
         }
         if self.state().due_at.is_none_or(|due_at| Instant::now() < due_at) {
             return;
         }
-        self.state().due_at = Some(Instant::now() + every);
-        let handle = Handle::of_command(node);
+        self.state().due_at = Some(Instant::now() + interval);
+        let handle = Handle::for_command(node);
         if let Some(cluster) = node.cluster
             && node.config.is_on_disk()
         {
-            return self.take_cluster_wide(cluster, handle, every);
+            return self.take_cluster_wide(cluster, handle, interval);
         }
-        self.take_local(&handle, every);
+        self.take_local(&handle, interval);
     }
 
     /// Starts a scheduled snapshot of this node only.
-    fn take_local(&self, handle: &Handle, every: Duration) {
+    fn take_local(&self, handle: &Handle, interval: Duration) {
         if let Err(error) = start(handle, Some(&scheduled_name()), None) {
             tracing::warn!(%error, "scheduled snapshot postponed");
-            self.state().due_at = Some(Instant::now() + every.min(RETRY));
+            self.state().due_at = Some(Instant::now() + interval.min(RETRY_DELAY_MAX));
         }
     }
 
     /// Starts a scheduled cluster-wide snapshot, unless another member starts it. Only one member
     /// may do so, because parts with different cuts cannot be restored together.
-    fn take_cluster_wide(&self, cluster: &'static dyn Cluster, handle: Handle, every: Duration) {
+    fn take_cluster_wide(&self, cluster: &'static dyn Cluster, handle: Handle, interval: Duration) {
         let mut state = self.state();
         if state.requester.as_ref().is_some_and(|it| !it.is_finished()) {
             return;
         }
-        let shared_count = state.shared_count;
-        let ask = move || {
+        let cluster_wide_count = state.cluster_wide_count;
+        let request_snapshot = move || {
             let (node, snapshots) = (handle.node(), &handle.node().snapshots);
-            let is_over = || {
-                node.quit.load(Ordering::Acquire) || snapshots.state().shared_count != shared_count
+            let should_stop = || {
+                node.quit.load(Ordering::Acquire)
+                    || snapshots.state().cluster_wide_count != cluster_wide_count
             };
-            if let Err(why) = cluster.start_scheduled_snapshot(&handle, &scheduled_name, &is_over) {
+            if let Err(why) =
+                cluster.start_scheduled_snapshot(&handle, &scheduled_name, &should_stop)
+            {
                 tracing::warn!(why, "cannot take the scheduled snapshot on all members");
-                if !is_over() {
-                    snapshots.take_local(&handle, every);
+                if !should_stop() {
+                    snapshots.take_local(&handle, interval);
                 }
             }
         };
-        match std::thread::Builder::new().name("gridkv-schedule".to_owned()).spawn(ask) {
+        match std::thread::Builder::new().name("gridkv-schedule".to_owned()).spawn(request_snapshot)
+        {
             Ok(requester) => state.requester = Some(requester),
             Err(error) => {
                 tracing::warn!(%error, "scheduled snapshot postponed");
-                state.due_at = Some(Instant::now() + every.min(RETRY));
+                state.due_at = Some(Instant::now() + interval.min(RETRY_DELAY_MAX));
             }
         }
     }
@@ -292,10 +298,10 @@ impl Snapshots {
     }
 
     /// Records the result of the current snapshot.
-    fn end(
+    fn record_result(
         &self,
         took: Duration,
-        taken: Option<(WallTime, u64)>,
+        result: Option<(WallTime, u64)>,
         part: Option<Result<String, String>>,
     ) {
         let mut state = self.state();
@@ -303,10 +309,10 @@ impl Snapshots {
             *outcome = part;
         }
         let metrics = &mut state.metrics;
-        metrics.begun_at = None;
+        metrics.started_at = None;
         metrics.took = Some(took);
-        metrics.succeeded = taken.is_some();
-        if let Some((saved_at, record_count)) = taken {
+        metrics.succeeded = result.is_some();
+        if let Some((saved_at, record_count)) = result {
             metrics.saved_at = saved_at;
             metrics.record_count = record_count;
             metrics.count += 1;
@@ -330,7 +336,7 @@ impl Snapshots {
     /// it is in progress.
     pub(crate) fn outcome_of(&self, name: &str) -> Option<Result<String, String>> {
         match &self.state().part {
-            Some((its, outcome)) if its == name => outcome.clone(),
+            Some((part_name, outcome)) if part_name == name => outcome.clone(),
             _ => Some(Err("the node has since restarted or started another snapshot".to_owned())),
         }
     }
@@ -342,17 +348,17 @@ fn start_uploader(
     config: &Config,
 ) -> Result<Option<Uploader>, OpenError> {
     let Some(target) = &config.uploads.target else { return Ok(None) };
-    let refused = |problem: &str| invalid_option("snapshot_to", problem);
+    let option_error = |problem: &str| invalid_option("snapshot_to", problem);
     let Some(data) = data.filter(|_| config.is_on_disk()) else {
         let storage = config.storage.clone();
-        return Err(refused(&SnapshotError::NotOnDisk { storage }.to_string()));
+        return Err(option_error(&SnapshotError::NotOnDisk { storage }.to_string()));
     };
     let quit = Arc::default();
     let store =
-        target.open(config.uploads.timeout, Arc::clone(&quit)).map_err(|it| refused(&it))?;
+        target.open(config.uploads.timeout, Arc::clone(&quit)).map_err(|it| option_error(&it))?;
     tracing::info!(%target, "snapshot uploads enabled");
     let started = Uploader::start(store, quit, data.directory().snapshots(), config.uploads.keep);
-    started.map(Some).map_err(|error| refused(&SnapshotError::Thread(error).to_string()))
+    started.map(Some).map_err(|error| option_error(&SnapshotError::Thread(error).to_string()))
 }
 
 fn not_on_disk(handle: &Handle) -> SnapshotError {
@@ -366,7 +372,7 @@ pub(crate) fn start(
     handle: &Handle,
     name: Option<&str>,
     cut: Option<Timestamp>,
-) -> Result<Outcome, SnapshotError> {
+) -> Result<ResultReceiver, SnapshotError> {
     let snapshots = &handle.node().snapshots;
     let Some(data) = snapshots.data.upgrade() else {
         return Err(not_on_disk(handle));
@@ -374,96 +380,103 @@ pub(crate) fn start(
     let created_at = wall_time();
     let name = match name {
         Some(name) => SnapshotName::new(name)?,
-        None => SnapshotName::new(&name_of(created_at))?,
+        None => SnapshotName::new(&timestamp_name(created_at))?,
     };
     let (sender, outcome) = oneshot::async_channel();
     let mut state = snapshots.state();
-    // A thread that panicked has not cleared `begun_at`.
+    // A thread that panicked has not cleared `started_at`.
     let is_running = state.thread.as_ref().is_some_and(|it| !it.is_finished());
-    if is_running && state.metrics.begun_at.is_some() {
+    if is_running && state.metrics.started_at.is_some() {
         return Err(SnapshotError::UnderWay);
     }
-    let begun_at = Instant::now();
+    let started_at = Instant::now();
     if cut.is_some() {
         state.part = Some((name.as_str().to_owned(), None));
     }
     if cut.is_some() && name.as_str().starts_with(SCHEDULED) {
-        state.shared_count += 1;
-        state.due_at = handle.node().config.snapshot_every.map(|every| begun_at + every);
+        state.cluster_wide_count += 1;
+        state.due_at = handle.node().config.snapshot_every.map(|interval| started_at + interval);
     }
-    let leader =
-        Leader { handle: Handle::of_command(handle.node()), data, name, cut, created_at, begun_at };
-    let lead = move || {
-        let taken = leader.lead();
-        // The directory is released before the result is sent.
-        drop(leader);
-        // The receiver may have been dropped.
-        let _ = sender.send(taken);
+    let coordinator = Coordinator {
+        handle: Handle::for_command(handle.node()),
+        data,
+        name,
+        cut,
+        created_at,
+        started_at,
     };
-    let thread = std::thread::Builder::new().name("gridkv-snapshot".to_owned()).spawn(lead);
+    let run = move || {
+        let result = coordinator.run();
+        // The directory is released before the result is sent.
+        drop(coordinator);
+        // The receiver may have been dropped.
+        let _ = sender.send(result);
+    };
+    let thread = std::thread::Builder::new().name("gridkv-snapshot".to_owned()).spawn(run);
     state.thread = Some(thread.map_err(SnapshotError::Thread)?);
-    state.metrics.begun_at = Some(begun_at);
+    state.metrics.started_at = Some(started_at);
     Ok(outcome)
 }
 
 fn scheduled_name() -> String {
-    format!("{SCHEDULED}{}", name_of(wall_time()))
+    format!("{SCHEDULED}{}", timestamp_name(wall_time()))
 }
 
 /// Returns a name that sorts chronologically.
-fn name_of(time: WallTime) -> String {
+fn timestamp_name(time: WallTime) -> String {
     let time = std::time::UNIX_EPOCH + Duration::from_millis(time.as_millis());
     humantime::format_rfc3339_millis(time).to_string().replace(':', "-")
 }
 
 /// Coordinates a snapshot on a dedicated thread.
-struct Leader {
+struct Coordinator {
     handle: Handle,
     data: Arc<Data>,
     name: SnapshotName,
     cut: Option<Timestamp>,
     created_at: WallTime,
-    begun_at: Instant,
+    started_at: Instant,
 }
 
-impl Leader {
+impl Coordinator {
     /// Takes the snapshot, logs and records its result, and applies retention.
-    fn lead(&self) -> Result<SnapshotInfo, SnapshotError> {
-        let taken = self.take();
-        let took = self.begun_at.elapsed();
+    fn run(&self) -> Result<SnapshotInfo, SnapshotError> {
+        let result = self.take();
+        let took = self.started_at.elapsed();
         let name = self.name.as_str();
-        match &taken {
+        match &result {
             Ok((info, _)) => tracing::info!(
                 name, path = %info.path.display(), files = info.file_count, bytes = info.bytes,
                 ?took, "snapshot taken"
             ),
             Err(error) => tracing::error!(name, %error, "snapshot failed"),
         }
-        if taken.is_ok() && name.starts_with(SCHEDULED) {
+        if result.is_ok() && name.starts_with(SCHEDULED) {
             self.remove_old();
         }
-        if let (Ok(_), Some(uploader)) = (&taken, &self.handle.node().snapshots.uploader) {
+        if let (Ok(_), Some(uploader)) = (&result, &self.handle.node().snapshots.uploader) {
             uploader.on_snapshot();
         }
-        let known = taken.as_ref().ok().map(|(_, record_count)| (self.created_at, *record_count));
-        let outcome = taken.as_ref().map(|(info, _)| info.path.display().to_string());
+        let completed =
+            result.as_ref().ok().map(|(_, record_count)| (self.created_at, *record_count));
+        let outcome = result.as_ref().map(|(info, _)| info.path.display().to_string());
         let part = self.cut.map(|_| outcome.map_err(ToString::to_string));
-        self.handle.node().snapshots.end(took, known, part);
-        if taken.is_err() && self.cut.is_some() && name.starts_with(SCHEDULED) {
+        self.handle.node().snapshots.record_result(took, completed, part);
+        if result.is_err() && self.cut.is_some() && name.starts_with(SCHEDULED) {
             self.handle.node().snapshots.state().needs_local_snapshot = true;
         }
-        taken.map(|(info, _)| SnapshotInfo { took, ..info })
+        result.map(|(info, _)| SnapshotInfo { took, ..info })
     }
 
     /// Removes the oldest scheduled snapshots beyond the retention count.
     fn remove_old(&self) {
-        let mut known = self.data.directory().snapshots_of(SCHEDULED);
-        let excess = known.len().saturating_sub(self.handle.node().config.snapshot_keep);
+        let mut completed = self.data.directory().snapshots_of(SCHEDULED);
+        let excess = completed.len().saturating_sub(self.handle.node().config.snapshot_keep);
         // Keep a snapshot that is being uploaded. Otherwise an upload slower than the retention
         // period would never complete.
         let uploader = self.handle.node().snapshots.uploader.as_ref();
-        let is_sent_now = |name: &SnapshotName| uploader.is_some_and(|it| it.is_sending(name));
-        for (name, _) in known.drain(..excess).filter(|(name, _)| !is_sent_now(name)) {
+        let is_uploading = |name: &SnapshotName| uploader.is_some_and(|it| it.is_sending(name));
+        for (name, _) in completed.drain(..excess).filter(|(name, _)| !is_uploading(name)) {
             match self.data.directory().remove_snapshot(&name) {
                 Ok(()) => tracing::info!(name = name.as_str(), "removed an old snapshot"),
                 Err(error) => tracing::warn!(%error, "cannot remove an old snapshot"),
@@ -473,7 +486,7 @@ impl Leader {
 
     /// Returns the part of the cluster's data that this node currently holds, or `None` for a
     /// standalone node.
-    fn holdings(&self) -> Result<Option<Holdings>, SnapshotError> {
+    fn owned_data(&self) -> Result<Option<OwnedData>, SnapshotError> {
         if !self.handle.is_replicated() {
             return Ok(None);
         }
@@ -484,11 +497,12 @@ impl Leader {
         if !is_complete && self.cut.is_some() {
             return Err(SnapshotError::Behind);
         }
-        let has = |slot: &Slot| state.placement.set(slot.first()).present().contains(&own.node());
-        Ok(Some(Holdings {
+        let is_replica_of =
+            |slot: &Slot| state.placement.set(slot.first()).present().contains(&own.node());
+        Ok(Some(OwnedData {
             member: own.name.to_string(),
             members: state.topology.members.iter().map(|it| it.name.to_string()).collect(),
-            slots: Slot::all().filter(|slot| is_complete && has(slot)).collect(),
+            slots: Slot::all().filter(|slot| is_complete && is_replica_of(slot)).collect(),
             cleared: state.topology.cleared(),
         }))
     }
@@ -497,16 +511,16 @@ impl Leader {
     /// and now.
     fn part(
         &self,
-        before: Option<Holdings>,
+        initial: Option<OwnedData>,
         cut: Timestamp,
     ) -> Result<Option<Part>, SnapshotError> {
-        let Some((before, now)) = before.zip(self.holdings()?) else { return Ok(None) };
+        let Some((initial, now)) = initial.zip(self.owned_data()?) else { return Ok(None) };
         // A slot that moved in the meantime might be missing from every member's snapshot.
-        if before.slots != now.slots && self.cut.is_some() {
+        if initial.slots != now.slots && self.cut.is_some() {
             return Err(SnapshotError::Moved);
         }
         let mut slots: Vec<(u16, u16)> = Vec::new();
-        for slot in before.slots.intersection(&now.slots) {
+        for slot in initial.slots.intersection(&now.slots) {
             match slots.last_mut() {
                 Some((_, last)) if *last + 1 == slot.number() => *last += 1,
                 _ => slots.push((slot.number(), slot.number())),
@@ -514,7 +528,7 @@ impl Leader {
         }
         // A flush that happened while the snapshot waited for its cut is also recorded in the
         // pinned files, but a member of a new cluster reads only some of those files.
-        let cleared = if now.cleared.timestamp <= cut { now.cleared } else { before.cleared };
+        let cleared = if now.cleared.timestamp <= cut { now.cleared } else { initial.cleared };
         Ok(Some(Part { member: now.member, members: now.members, slots, cleared }))
     }
 
@@ -523,22 +537,22 @@ impl Leader {
     fn take(&self) -> Result<(SnapshotInfo, u64), SnapshotError> {
         let mut pins = Pins { handle: &self.handle, cores: Vec::new() };
         let latest = pins.pin()?;
-        let holdings = self.holdings()?;
-        let own_cut = Timestamp::last_of(wall_time().max(latest.wall()));
-        let cut = self.cut.unwrap_or(own_cut);
+        let owned_data = self.owned_data()?;
+        let local_cut = Timestamp::last_of(wall_time().max(latest.wall()));
+        let cut = self.cut.unwrap_or(local_cut);
         if latest > cut {
             return Err(SnapshotError::Ahead);
         }
         // The clocks of other nodes may lag by up to the allowed drift.
-        let (past, limit) = match self.cut {
+        let (wait_until, limit) = match self.cut {
             Some(cut) => {
                 let drift_max = self.handle.node().config.cluster.clock_drift_max;
-                (cut.wall() + drift_max, CUT_LIMIT)
+                (cut.wall() + drift_max, CUT_WAIT_MAX)
             }
-            None => (cut.wall(), WALL_LIMIT),
+            None => (cut.wall(), WALL_CLOCK_WAIT_MAX),
         };
-        let waited_from = Instant::now();
-        while wall_time() <= past && waited_from.elapsed() < limit {
+        let wait_started_at = Instant::now();
+        while wall_time() <= wait_until && wait_started_at.elapsed() < limit {
             std::thread::sleep(Duration::from_micros(200));
         }
         let pass = move |state: &mut CoreState| state.core.pass(cut);
@@ -546,24 +560,24 @@ impl Leader {
         let (mut files, mut record_count) = (Vec::new(), 0);
         for core in 0..self.handle.node().layout.core_count {
             let rolled = block_on(self.handle.retry_on(core, roll_logs()))?;
-            let kept = rolled.files.ok_or_else(|| not_on_disk(&self.handle))?;
-            files.extend(kept);
+            let rolled_files = rolled.files.ok_or_else(|| not_on_disk(&self.handle))?;
+            files.extend(rolled_files);
             record_count += rolled.record_count;
         }
         let created_ms = self.created_at.as_millis();
-        let part = self.part(holdings, cut)?;
+        let part = self.part(owned_data, cut)?;
         let token_key = self.handle.node().token_keys.current();
         let contents =
             Contents { name: &self.name, cut, created_ms, files: &files, token_key, part };
         let is_cancelled = || self.handle.node().quit.load(Ordering::Acquire);
-        let (path, note) = self.data.directory().take_snapshot(&contents, &is_cancelled)?;
+        let (path, metadata) = self.data.directory().take_snapshot(&contents, &is_cancelled)?;
         let info = SnapshotInfo {
             name: self.name.as_str().to_owned(),
             path,
             cut,
             created_at: self.created_at,
-            file_count: note.file_count,
-            bytes: note.bytes,
+            file_count: metadata.file_count,
+            bytes: metadata.bytes,
             took: Duration::ZERO,
         };
         Ok((info, record_count))
@@ -571,7 +585,7 @@ impl Leader {
 }
 
 /// The part of the cluster's data that a member holds at one point in time.
-struct Holdings {
+struct OwnedData {
     member: String,
     members: Vec<String>,
     /// The slots for which the member has complete replicas.
@@ -629,7 +643,7 @@ mod tests {
     /// The default name is valid and shows the time.
     #[test]
     fn default_snapshot_name_shows_its_time() {
-        let name = name_of(WallTime::from_millis(1_795_305_600_123));
+        let name = timestamp_name(WallTime::from_millis(1_795_305_600_123));
         assert_eq!(name, "2026-11-22T00-00-00.123Z");
         assert_eq!(SnapshotName::new(&name).unwrap().as_str(), name);
     }

@@ -7,7 +7,7 @@ use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::wire::{VERSION, VERSION_MIN};
 
 use super::text::{
-    Parsed, address, duration, endpoint, expected, flag, number, one_of, or_word, size,
+    Parsed, address, duration, endpoint, expected, flag, keyword_or, number, one_of, size,
 };
 
 /// How nodes authenticate each other.
@@ -160,19 +160,21 @@ impl ClusterConfig {
     pub(super) fn set(&mut self, name: &str, text: &str) -> Parsed<()> {
         match name {
             "cluster" => self.address = cluster_address(text)?,
-            "cluster_announce" => self.announce = or_word(text, "auto", endpoint)?,
+            "cluster_announce" => self.announce = keyword_or(text, "auto", endpoint)?,
             "join" => self.join = list(text).map(endpoint).collect::<Parsed<Vec<_>>>()?,
             "bootstrap" => self.bootstrap = flag(text)?,
-            "cluster_name" => self.name = short(text)?,
-            "node_id" => self.node_name = short(text)?,
-            "zone" => self.zone = short(text)?,
+            "cluster_name" => self.name = short_name(text)?,
+            "node_id" => self.node_name = short_name(text)?,
+            "zone" => self.zone = short_name(text)?,
             "replicas" => self.replica_count = number(text, 1, 16)?,
-            "min_copies" => self.copies_min = or_word(text, "majority", |it| number(it, 1, 16))?,
+            "min_copies" => self.copies_min = keyword_or(text, "majority", |it| number(it, 1, 16))?,
             "multi" => self.is_multi_strict = one_of(text, &[("any", false), ("strict", true)])?,
             "write_quorum" => {
-                self.write_quorum = or_word(text, "majority", |it| number(it, 1, 16))?;
+                self.write_quorum = keyword_or(text, "majority", |it| number(it, 1, 16))?;
             }
-            "read_quorum" => self.read_quorum = or_word(text, "majority", |it| number(it, 1, 16))?,
+            "read_quorum" => {
+                self.read_quorum = keyword_or(text, "majority", |it| number(it, 1, 16))?
+            }
             "virtual_nodes" => self.virtual_nodes = number(text, 1, 4_096)?,
             "request_timeout" => self.request_timeout = positive_duration(text)?,
             "max_clock_drift" => self.clock_drift_max = positive_duration(text)?,
@@ -183,17 +185,17 @@ impl ClusterConfig {
             "exchange_interval" => self.exchange_interval = positive_duration(text)?,
             "repair_interval" => self.repair_interval = positive_duration(text)?,
             "move_rate" => {
-                self.move_rate = or_word(text, "off", |it| size(it, 64 << 10, 1 << 40))?;
+                self.move_rate = keyword_or(text, "off", |it| size(it, 64 << 10, 1 << 40))?;
             }
             "trace_sample" => {
                 self.trace_sample = if text == "off" { 0 } else { number(text, 1, u64::MAX)? };
             }
             "otlp" if text == "off" => self.otlp = String::new(),
             "otlp" => self.otlp = collector(text)?,
-            "evict_after" => self.evict_after = or_word(text, "off", positive_duration)?,
+            "evict_after" => self.evict_after = keyword_or(text, "off", positive_duration)?,
             "max_absence" => self.absence_max = positive_duration(text)?,
             "forget_after" => self.forget_after = positive_duration(text)?,
-            "replace" => self.replaces = short(text)?,
+            "replace" => self.replaces = short_name(text)?,
             "protocol" => {
                 let latest = |it: &str| number(it, VERSION_MIN, VERSION);
                 self.protocol = if text == "latest" { VERSION } else { latest(text)? };
@@ -204,13 +206,13 @@ impl ClusterConfig {
             "peer_timeout" => self.peer_timeout = positive_duration(text)?,
             "keepalive" => self.keepalive = positive_duration(text)?,
             "cluster_security" => {
-                let words = [
+                let choices = [
                     ("auto", ClusterSecurity::Auto),
                     ("off", ClusterSecurity::Off),
                     ("sign", ClusterSecurity::Sign),
                     ("tls", ClusterSecurity::Tls),
                 ];
-                self.security = one_of(text, &words)?;
+                self.security = one_of(text, &choices)?;
             }
             "cluster_secret" => text.clone_into(&mut self.secret),
             "trusted_keys" => {
@@ -301,12 +303,12 @@ fn collector(text: &str) -> Parsed<String> {
 /// Parses the cluster address. Port 0 is rejected, because the address is advertised to other
 /// nodes.
 fn cluster_address(text: &str) -> Parsed<Option<SocketAddr>> {
-    let found = address(text)?;
-    match found {
+    let parsed = address(text)?;
+    match parsed {
         Some(address) if address.port() == 0 => expected(
             "expected the address at which other nodes reach this one, such as 10.0.0.1:7380",
         ),
-        found => Ok(found),
+        parsed => Ok(parsed),
     }
 }
 
@@ -315,7 +317,7 @@ fn list(text: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Parses a name of at most 64 printable ASCII characters.
-fn short(text: &str) -> Parsed<String> {
+fn short_name(text: &str) -> Parsed<String> {
     if text.len() <= 64 && text.bytes().all(|byte| byte.is_ascii_graphic()) {
         Ok(text.to_owned())
     } else {

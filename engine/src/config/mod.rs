@@ -28,7 +28,7 @@ pub use self::cluster::{ClusterConfig, ClusterSecurity};
 pub use self::options::{OPTIONS, OptionInfo};
 use self::text::{
     address, cpu_list, durability, duration, endpoint, eviction, expected, flag, idle, join,
-    number, one_of, or_word, permissions, segment, size,
+    keyword_or, number, one_of, permissions, segment, size,
 };
 pub use self::tls::{CertificateUser, ClientCertificates, TlsConfig};
 pub use self::uploads::UploadConfig;
@@ -358,7 +358,7 @@ impl Config {
         match name {
             "listen" => self.listen = addresses(text)?,
             "socket_mode" => self.socket_mode = permissions(text)?,
-            "announce" => self.announce = or_word(text, "auto", endpoint)?,
+            "announce" => self.announce = keyword_or(text, "auto", endpoint)?,
             "admin" => self.admin = address(text)?,
             "cores" if text == "all" => {
                 if !matches!(self.cores, Cores::Cpus(_)) {
@@ -372,7 +372,7 @@ impl Config {
                 }
             }
             "cpus" => self.cores = Cores::Cpus(cpu_list(text)?),
-            "shards" => self.shards = or_word(text, "cores", |text| number(text, 1, 4_096))?,
+            "shards" => self.shards = keyword_or(text, "cores", |text| number(text, 1, 4_096))?,
             "storage" => self.storage = text.to_owned(),
             "data" if text.is_empty() => return expected("expected a directory"),
             "data" => self.data = PathBuf::from(text),
@@ -381,19 +381,19 @@ impl Config {
             "segment" => self.segment = segment(text)?,
             "sync" => {
                 let methods = [("fdatasync", SyncMethod::Fdatasync), ("dsync", SyncMethod::Dsync)];
-                self.sync = or_word(text, "auto", |text| one_of(text, &methods))?;
+                self.sync = keyword_or(text, "auto", |text| one_of(text, &methods))?;
             }
             "scrub_interval" => {
-                self.scrub_interval = or_word(text, "off", cluster::positive_duration)?;
+                self.scrub_interval = keyword_or(text, "off", cluster::positive_duration)?;
             }
             "max_memory" => {
-                let least = 1 << 20;
-                self.max_memory = or_word(text, "none", |text| size(text, least, u64::MAX))?;
+                let min = 1 << 20;
+                self.max_memory = keyword_or(text, "none", |text| size(text, min, u64::MAX))?;
             }
             "eviction" => self.eviction = eviction(text)?,
             "max_value" => self.max_value = size(text, 1, 512 << 20)?,
-            "change_log" => self.change_log = or_word(text, "off", buffer)?,
-            "shared_reads" => self.shared_reads = or_word(text, "off", buffer)?,
+            "change_log" => self.change_log = keyword_or(text, "off", buffer)?,
+            "shared_reads" => self.shared_reads = keyword_or(text, "off", buffer)?,
             "ordered_index" => self.has_ordered_index = flag(text)?,
             "pinned" => self.is_pinned = flag(text)?,
             "runtime" => self.runtime = one_of(text, &RUNTIMES)?,
@@ -417,7 +417,7 @@ impl Config {
             "protected_mode" => {
                 self.is_protected = one_of(text, &[("yes", true), ("no", false)])?;
             }
-            "admin_auth" => self.admin_auth = or_word(text, "auto", flag)?,
+            "admin_auth" => self.admin_auth = keyword_or(text, "auto", flag)?,
             "admin_tls" => self.admin_tls = flag(text)?,
             "debug_commands" => self.debug_commands = flag(text)?,
             name if name.starts_with("tls_") => return self.tls.set(name, text),
@@ -433,20 +433,20 @@ impl Config {
 
     /// Sets a logging or snapshot option.
     fn set_operations_option(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
-        let bytes = |text: &str| or_word(text, "off", |text| size(text, 0, u64::MAX));
+        let bytes = |text: &str| keyword_or(text, "off", |text| size(text, 0, u64::MAX));
         match name {
-            "slowlog_threshold" => self.slowlog_threshold = or_word(text, "off", duration)?,
+            "slowlog_threshold" => self.slowlog_threshold = keyword_or(text, "off", duration)?,
             "slowlog_len" => self.slowlog_len = number(text, 0, 1_000_000)?,
             "log" => text.clone_into(&mut self.log),
             "log_format" => {
                 self.log_format =
                     one_of(text, &[("human", LogFormat::Human), ("json", LogFormat::Json)])?;
             }
-            "snapshot_every" => self.snapshot_every = or_word(text, "off", duration)?,
+            "snapshot_every" => self.snapshot_every = keyword_or(text, "off", duration)?,
             "snapshot_keep" => self.snapshot_keep = number(text, 1, 100_000)?,
             "large_request" => self.large_request = bytes(text)?,
             "large_reply" => self.large_reply = bytes(text)?,
-            "latency_threshold" => self.latency_threshold = or_word(text, "off", duration)?,
+            "latency_threshold" => self.latency_threshold = keyword_or(text, "off", duration)?,
             _ => return Err(None),
         }
         Ok(())
@@ -660,8 +660,8 @@ impl fmt::Display for Config {
                 "***".clone_into(&mut text);
             }
             // Omit whichever of the two has no effect, so that the output can be read back.
-            let is_by_number = matches!(self.cores, Cores::Cpus(_));
-            let omitted = if is_by_number { "cores" } else { "cpus" };
+            let has_cpu_list = matches!(self.cores, Cores::Cpus(_));
+            let omitted = if has_cpu_list { "cores" } else { "cpus" };
             if option.name != omitted {
                 writeln!(f, "{} = {}  # {}", option.name, toml::Value::from(text), option.help)?;
             }

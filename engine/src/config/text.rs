@@ -21,7 +21,7 @@ pub(super) fn expected<T>(text: impl Into<String>) -> Parsed<T> {
 }
 
 /// Returns `None` if `text` is the keyword `word`, such as `off`, and otherwise parses it.
-pub(super) fn or_word<T>(
+pub(super) fn keyword_or<T>(
     text: &str,
     word: &str,
     parse: impl FnOnce(&str) -> Parsed<T>,
@@ -30,9 +30,9 @@ pub(super) fn or_word<T>(
 }
 
 pub(super) fn address(text: &str) -> Parsed<Option<SocketAddr>> {
-    or_word(text, "off", |text| {
-        let found = text.to_socket_addrs().ok().and_then(|mut found| found.next());
-        found.map_or_else(|| expected("expected an address such as 127.0.0.1:7379, or off"), Ok)
+    keyword_or(text, "off", |text| {
+        let resolved = text.to_socket_addrs().ok().and_then(|mut resolved| resolved.next());
+        resolved.map_or_else(|| expected("expected an address such as 127.0.0.1:7379, or off"), Ok)
     })
 }
 
@@ -50,25 +50,25 @@ pub(super) fn endpoint(text: &str) -> Parsed<Endpoint> {
 /// Parses an integer in an inclusive range.
 pub(super) fn number<T: FromStr + PartialOrd + fmt::Display>(
     text: &str,
-    least: T,
-    most: T,
+    min: T,
+    max: T,
 ) -> Parsed<T> {
     match text.parse::<T>() {
-        Ok(number) if number >= least && number <= most => Ok(number),
-        _ => expected(format!("expected a whole number from {least} to {most}")),
+        Ok(number) if number >= min && number <= max => Ok(number),
+        _ => expected(format!("expected a whole number from {min} to {max}")),
     }
 }
 
 /// Parses a size in bytes, such as `64MiB`, in an inclusive range.
-pub(super) fn size<T: TryFrom<u64>>(text: &str, least: u64, most: u64) -> Parsed<T> {
+pub(super) fn size<T: TryFrom<u64>>(text: &str, min: u64, max: u64) -> Parsed<T> {
     let parsed = text.parse::<ByteSize>().ok().map(|size| size.as_u64());
     parsed
-        .filter(|bytes| (least..=most).contains(bytes))
+        .filter(|bytes| (min..=max).contains(bytes))
         .and_then(|bytes| T::try_from(bytes).ok())
         .map_or_else(
             || {
-                let least = ByteSize::b(least).display().iec();
-                expected(format!("expected a size such as 64MiB or 4GiB, at least {least}"))
+                let min = ByteSize::b(min).display().iec();
+                expected(format!("expected a size such as 64MiB or 4GiB, at least {min}"))
             },
             Ok,
         )
@@ -88,12 +88,12 @@ pub(super) fn flag(text: &str) -> Parsed<bool> {
 }
 
 /// Returns the value whose name is `text`.
-pub(super) fn one_of<T: Copy>(text: &str, words: &[(&str, T)]) -> Parsed<T> {
-    match words.iter().find(|(word, _)| *word == text) {
+pub(super) fn one_of<T: Copy>(text: &str, choices: &[(&str, T)]) -> Parsed<T> {
+    match choices.iter().find(|(word, _)| *word == text) {
         Some((_, value)) => Ok(*value),
         None => {
-            let words = words.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(" or ");
-            expected(format!("expected {words}"))
+            let choices = choices.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(" or ");
+            expected(format!("expected {choices}"))
         }
     }
 }
@@ -116,15 +116,15 @@ pub(super) fn idle(text: &str) -> Parsed<Idle> {
 }
 
 pub(super) fn durability(text: &str) -> Parsed<Durability> {
-    let wanted = "expected commit, interval:TIME (such as interval:100ms) or none";
+    let usage = "expected commit, interval:TIME (such as interval:100ms) or none";
     match text.split_once(':') {
         Some(("interval", time)) => match duration(time)? {
-            Duration::ZERO => expected(wanted),
+            Duration::ZERO => expected(usage),
             time => Ok(Durability::Interval(time)),
         },
         None if text == "commit" => Ok(Durability::Commit),
         None if text == "none" => Ok(Durability::None),
-        _ => expected(wanted),
+        _ => expected(usage),
     }
 }
 

@@ -19,7 +19,7 @@ pub enum ClientCertificates {
 }
 
 /// The values of the `tls_clients` option.
-const KINDS: [(&str, ClientCertificates); 3] = [
+const CERTIFICATE_POLICIES: [(&str, ClientCertificates); 3] = [
     ("off", ClientCertificates::Off),
     ("optional", ClientCertificates::Optional),
     ("required", ClientCertificates::Required),
@@ -38,7 +38,7 @@ pub enum CertificateUser {
 }
 
 /// The values of the `tls_user` option.
-const USERS: [(&str, CertificateUser); 3] =
+const USER_MAPPINGS: [(&str, CertificateUser); 3] =
     [("off", CertificateUser::Off), ("cn", CertificateUser::Common), ("uri", CertificateUser::Uri)];
 
 /// The TLS options for client connections.
@@ -68,8 +68,8 @@ impl TlsConfig {
             "tls_cert" => self.certificate = PathBuf::from(text),
             "tls_key" => self.key = PathBuf::from(text),
             "tls_ca" => self.clients = (!text.is_empty()).then(|| PathBuf::from(text)),
-            "tls_clients" => self.client_certificates = one_of(text, &KINDS)?,
-            "tls_user" => self.user = one_of(text, &USERS)?,
+            "tls_clients" => self.client_certificates = one_of(text, &CERTIFICATE_POLICIES)?,
+            "tls_user" => self.user = one_of(text, &USER_MAPPINGS)?,
             _ => return Err(None),
         }
         Ok(())
@@ -84,10 +84,12 @@ impl TlsConfig {
             "tls_key" => path(&self.key),
             "tls_ca" => self.clients.as_deref().map_or_else(String::new, path),
             "tls_clients" => {
-                let kind = KINDS.iter().find(|(_, kind)| *kind == self.client_certificates)?;
+                let kind = CERTIFICATE_POLICIES
+                    .iter()
+                    .find(|(_, kind)| *kind == self.client_certificates)?;
                 kind.0.to_owned()
             }
-            "tls_user" => USERS.iter().find(|(_, user)| *user == self.user)?.0.to_owned(),
+            "tls_user" => USER_MAPPINGS.iter().find(|(_, user)| *user == self.user)?.0.to_owned(),
             _ => return None,
         })
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::cluster::positive_duration;
-use super::text::{Parsed, number, or_word};
+use super::text::{Parsed, keyword_or, number};
 use crate::backup::remote::SnapshotTarget;
 
 /// The options for uploading snapshots to a remote store. They cannot be changed at run time,
@@ -23,7 +23,7 @@ impl UploadConfig {
     /// Sets one option from its text. Returns `Err(None)` for an unknown name.
     pub(super) fn set(&mut self, name: &str, text: &str) -> Parsed<()> {
         match name {
-            "snapshot_to" => self.target = or_word(text, "off", |it| it.parse().map_err(Some))?,
+            "snapshot_to" => self.target = keyword_or(text, "off", |it| it.parse().map_err(Some))?,
             "snapshot_to_keep" => self.keep = number(text, 1, 100_000)?,
             "snapshot_to_timeout" => self.timeout = positive_duration(text)?,
             _ => return Err(None),

@@ -108,8 +108,8 @@ impl Control {
             };
             let token = context.links.next_token();
             let origin = context.links.origin(address);
-            let gone = self.arrivals.unauthenticated.admit(now, token, origin);
-            self.arrivals.evict(context.ring, now, gone);
+            let evicted = self.arrivals.unauthenticated.admit(now, token, origin);
+            self.arrivals.evict(context.ring, now, evicted);
             let socket = Arc::new(socket);
             context.ring.watch(Arc::clone(&socket), Interest::Readable, token);
             self.arrivals.waiting.insert(token, Arrival { socket, address });
@@ -120,8 +120,8 @@ impl Control {
     /// Evicts expired connections and rereads partial preambles that are due.
     pub(super) fn poll_arrivals(&mut self, context: &mut ControlContext<'_>) {
         let now = context.now.at;
-        let late = self.arrivals.unauthenticated.expire(now);
-        self.arrivals.evict(context.ring, now, late);
+        let expired = self.arrivals.unauthenticated.expire(now);
+        self.arrivals.evict(context.ring, now, expired);
         while let Some((_, token)) =
             self.arrivals.rechecks.front().copied().filter(|it| it.0 <= now)
         {
@@ -150,9 +150,9 @@ impl Control {
         self.arrivals.unauthenticated.remove(token);
         let is_encrypted = context.links.is_encrypted();
         if let Some(why) = preamble.difference(is_encrypted) {
-            let answer = Preamble::new(preamble.target, is_encrypted).encode();
+            let our_preamble = Preamble::new(preamble.target, is_encrypted).encode();
             // The peer may have disconnected already.
-            let _ = rustix::io::write(&arrival.socket, &answer);
+            let _ = rustix::io::write(&arrival.socket, &our_preamble);
             self.arrivals.refused_count += 1;
             if context.now.at >= self.arrivals.next_log_at {
                 self.arrivals.next_log_at = context.now.at + LOG_INTERVAL;
@@ -202,24 +202,24 @@ impl Links {
         now: Instant,
     ) {
         let id = LinkId(self.next_token());
-        let gone = self.unauthenticated.admit(now, id, self.origin(address));
-        self.evict(ring, now, gone);
+        let evicted = self.unauthenticated.admit(now, id, self.origin(address));
+        self.evict(ring, now, evicted);
         let proven_key = self.carrier.proven_key(&socket);
         let connection = ring.adopt(socket);
         let handshake = Handshake::respond(&self.local, self.hello, random(), target);
-        let until = now + self.carrier.connect_timeout;
-        let state = LinkState::Handshaking(connection, Box::new(handshake), until);
+        let deadline = now + self.carrier.connect_timeout;
+        let state = LinkState::Handshaking(connection, Box::new(handshake), deadline);
         let mut link = Link::accepted(address, target, state);
         link.proven_key = proven_key;
         link.secure = self.carrier.tls.as_ref().map(|tls| Box::new(tls.accept()));
         self.links.insert(id, link);
-        self.note_connection(connection, id);
+        self.register_connection(connection, id);
     }
 
     /// Closes the unauthenticated links whose deadline has passed.
     pub(super) fn evict_expired(&mut self, ring: &mut DataRing, now: Instant) {
-        let late = self.unauthenticated.expire(now);
-        self.evict(ring, now, late);
+        let expired = self.unauthenticated.expire(now);
+        self.evict(ring, now, expired);
     }
 
     fn evict(&mut self, ring: &mut DataRing, now: Instant, unauthenticated: Vec<LinkId>) {

@@ -40,16 +40,16 @@ pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<String, St
             .to_owned());
     }
     let cluster_state = all_alive(handle)?;
-    begin_snapshots(handle, &cluster_state, name)?;
+    start_on_all_members(handle, &cluster_state, name)?;
     let members = &cluster_state.topology.members;
     let mut lines = String::new();
     for member in members {
         let path = loop {
             let call = Call::SnapshotTaken(name.to_owned());
-            match block_on(super::calls::call(handle, member.node(), call)).map_err(failed)? {
+            match block_on(super::calls::call(handle, member.node(), call)).map_err(error_text)? {
                 CallReply::Path(path) => break path,
                 CallReply::Is(false) => std::thread::sleep(POLL_INTERVAL),
-                CallReply::Failed(why) => return Err(format!("{}: {why}", member.name)),
+                CallReply::Failed(reason) => return Err(format!("{}: {reason}", member.name)),
                 other => return Err(format!("unexpected reply from {}: {other:?}", member.name)),
             }
         };
@@ -59,7 +59,7 @@ pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<String, St
 }
 
 /// Starts a snapshot on all members, after giving each preceding member time to do so first.
-/// Does nothing if `is_over` becomes true in the meantime. Blocks.
+/// Does nothing if `is_cancelled` becomes true in the meantime. Blocks.
 ///
 /// # Errors
 ///
@@ -67,33 +67,35 @@ pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<String, St
 pub(crate) fn start_staggered_snapshots(
     handle: &Handle,
     name: &dyn Fn() -> String,
-    is_over: &dyn Fn() -> bool,
+    is_cancelled: &dyn Fn() -> bool,
 ) -> Result<(), String> {
     let cluster_state = all_alive(handle)?;
     let members = cluster_state.topology.members.iter();
-    let before = members.take_while(|it| Some(it.node()) != cluster_state.own);
-    let start_at = before.fold(Instant::now(), |at, _| at + STAGGER);
-    while Instant::now() < start_at && !is_over() {
+    let preceding = members.take_while(|it| Some(it.node()) != cluster_state.own);
+    let start_at = preceding.fold(Instant::now(), |at, _| at + STAGGER);
+    while Instant::now() < start_at && !is_cancelled() {
         std::thread::sleep(POLL_INTERVAL);
     }
-    if is_over() { Ok(()) } else { begin_snapshots(handle, &all_alive(handle)?, &name()) }
+    if is_cancelled() { Ok(()) } else { start_on_all_members(handle, &all_alive(handle)?, &name()) }
 }
 
 /// Returns the cluster state, or an error if a member is unreachable.
 fn all_alive(handle: &Handle) -> Result<ClusterState, String> {
-    let cluster_state = block_on(handle.cluster_state()).map_err(failed)?;
+    let cluster_state = block_on(handle.cluster_state()).map_err(error_text)?;
     let members = &cluster_state.topology.members;
-    if let Some(away) = members.iter().find(|it| !cluster_state.alive.contains(&it.node())) {
+    if let Some(unreachable_member) =
+        members.iter().find(|it| !cluster_state.alive.contains(&it.node()))
+    {
         return Err(format!(
             "{} is unreachable and may have writes that the other members are missing",
-            away.name
+            unreachable_member.name
         ));
     }
     Ok(cluster_state)
 }
 
 /// Asks every member to start a snapshot at a common cut. Does not wait for completion.
-fn begin_snapshots(
+fn start_on_all_members(
     handle: &Handle,
     cluster_state: &ClusterState,
     name: &str,
@@ -102,21 +104,21 @@ fn begin_snapshots(
     let cut = Timestamp::last_of(wall_time() + drift_max + REQUEST_WINDOW);
     for member in &cluster_state.topology.members {
         let call = Call::Snapshot { name: name.to_owned(), cut: cut.0 };
-        match block_on(super::calls::call(handle, member.node(), call)).map_err(failed)? {
+        match block_on(super::calls::call(handle, member.node(), call)).map_err(error_text)? {
             CallReply::Is(true) => {}
-            CallReply::Failed(why) => return Err(format!("{}: {why}", member.name)),
+            CallReply::Failed(reason) => return Err(format!("{}: {reason}", member.name)),
             other => return Err(format!("unexpected reply from {}: {other:?}", member.name)),
         }
     }
     Ok(())
 }
 
-fn failed(error: Error) -> String {
+fn error_text(error: Error) -> String {
     error.to_string()
 }
 
 /// Starts this node's part of a cluster-wide snapshot.
-pub(super) fn begin(handle: &Handle, name: &str, cut: Timestamp) -> CallReply {
+pub(super) fn start_local_snapshot(handle: &Handle, name: &str, cut: Timestamp) -> CallReply {
     match start(handle, Some(name), Some(cut)) {
         Ok(_) => CallReply::Is(true),
         Err(error) => CallReply::Failed(error.to_string()),
@@ -124,10 +126,10 @@ pub(super) fn begin(handle: &Handle, name: &str, cut: Timestamp) -> CallReply {
 }
 
 /// Returns the outcome of this node's part of a cluster-wide snapshot.
-pub(super) fn taken(handle: &Handle, name: &str) -> CallReply {
+pub(super) fn local_snapshot_outcome(handle: &Handle, name: &str) -> CallReply {
     match handle.node().snapshots.outcome_of(name) {
         None => CallReply::Is(false),
         Some(Ok(path)) => CallReply::Path(path),
-        Some(Err(why)) => CallReply::Failed(why),
+        Some(Err(reason)) => CallReply::Failed(reason),
     }
 }

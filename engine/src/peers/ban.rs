@@ -19,7 +19,7 @@ use super::state_writer;
 use crate::api::handle::Handle;
 
 /// The file in the data directory that lists the keys, one per line.
-const FILE: &str = "revoked_keys";
+const REVOKED_KEYS_FILE: &str = "revoked_keys";
 
 /// Interval between proposals.
 const PROPOSE_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,7 +30,7 @@ const PROPOSE_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// Fails if the file cannot be read or contains an invalid key.
 pub(super) fn load(directory: &Path) -> std::io::Result<Vec<PublicKey>> {
-    let text = match std::fs::read_to_string(directory.join(FILE)) {
+    let text = match std::fs::read_to_string(directory.join(REVOKED_KEYS_FILE)) {
         Ok(text) => text,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error),
@@ -39,13 +39,13 @@ pub(super) fn load(directory: &Path) -> std::io::Result<Vec<PublicKey>> {
 }
 
 /// Durably adds a key to the revoked keys of a data directory.
-fn note(directory: PathBuf, key: PublicKey) -> std::io::Result<()> {
+fn persist_key(directory: PathBuf, key: PublicKey) -> std::io::Result<()> {
     let mut keys = load(&directory)?;
     if !keys.contains(&key) {
         keys.push(key);
     }
     let text: String = keys.iter().map(|key| format!("{key}\n")).collect();
-    state_writer::write_durably(&directory.join(FILE), text.as_bytes())
+    state_writer::write_durably(&directory.join(REVOKED_KEYS_FILE), text.as_bytes())
 }
 
 /// Permanently bans a key on this node. Blocks while the ban is written to disk.
@@ -56,7 +56,7 @@ fn note(directory: PathBuf, key: PublicKey) -> std::io::Result<()> {
 pub(super) async fn ban(handle: &Handle, key: PublicKey) -> Result<(), Error> {
     handle.on_all_cores(move |host: &mut PeerHost| host.ban(key)).await?;
     let directory = handle.node().cluster_node().map(|cluster| cluster.directory().to_owned());
-    if let Some(Err(error)) = directory.map(|directory| note(directory, key)) {
+    if let Some(Err(error)) = directory.map(|directory| persist_key(directory, key)) {
         tracing::error!(%error, "cannot persist a revoked key; the ban will not survive a restart");
     }
     tracing::warn!(%key, "key revoked; its owner is banned from this node");

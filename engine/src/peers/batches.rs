@@ -28,7 +28,7 @@ pub(super) struct Batches {
     open: Vec<u8>,
     closed_bytes: usize,
     /// Typical size of recent frames, used to preallocate the next one.
-    usual_bytes: usize,
+    typical_bytes: usize,
 }
 
 impl Batches {
@@ -42,7 +42,7 @@ impl Batches {
     }
 
     const fn new(tag: Option<u8>) -> Self {
-        Self { tag, closed: Vec::new(), open: Vec::new(), closed_bytes: 0, usual_bytes: 0 }
+        Self { tag, closed: Vec::new(), open: Vec::new(), closed_bytes: 0, typical_bytes: 0 }
     }
 
     pub(super) fn waiting_bytes(&self) -> usize {
@@ -55,14 +55,14 @@ impl Batches {
         if bytes > BODY_BYTES_MAX - OVERHEAD_BYTES_MAX {
             return None;
         }
-        let is_shared = self.open.len() + bytes + OVERHEAD_BYTES_MAX <= SHARED_BYTES_MAX;
-        if !is_shared && !self.open.is_empty() {
+        let fits_open_frame = self.open.len() + bytes + OVERHEAD_BYTES_MAX <= SHARED_BYTES_MAX;
+        if !fits_open_frame && !self.open.is_empty() {
             self.closed_bytes += self.open.len();
             self.closed.push(std::mem::take(&mut self.open));
         }
         if self.open.is_empty() {
-            let usual = self.usual_bytes.min(RESERVE_BYTES_MAX);
-            self.open.reserve(usual.max(bytes + OVERHEAD_BYTES_MAX));
+            let typical = self.typical_bytes.min(RESERVE_BYTES_MAX);
+            self.open.reserve(typical.max(bytes + OVERHEAD_BYTES_MAX));
             match self.tag {
                 None => {
                     frame::begin(&mut self.open);
@@ -84,7 +84,7 @@ impl Batches {
         if !open.is_empty() {
             // The estimate grows immediately and decays slowly, because an undersized buffer has to
             // be reallocated.
-            self.usual_bytes = open.len().max(self.usual_bytes - self.usual_bytes / 16);
+            self.typical_bytes = open.len().max(self.typical_bytes - self.typical_bytes / 16);
         }
         closed.into_iter().chain((!open.is_empty()).then_some(open))
     }
@@ -97,14 +97,15 @@ mod tests {
     use super::*;
 
     /// Bytes before the first entry.
-    const BEFORE: usize = HEADER_BYTES + 4 + 1;
+    const PREFIX_BYTES: usize = HEADER_BYTES + 4 + 1;
 
     fn add(batches: &mut Batches, byte: u8, len: usize) {
         batches.frame_for(len).expect("it fits").extend_from_slice(&vec![byte; len]);
     }
 
     fn bodies(batches: &mut Batches) -> Vec<(u8, usize)> {
-        let bodies = batches.take().map(|frame| (frame[BEFORE], frame.len() - BEFORE)).collect();
+        let bodies =
+            batches.take().map(|frame| (frame[PREFIX_BYTES], frame.len() - PREFIX_BYTES)).collect();
         assert_eq!(batches.waiting_bytes(), 0);
         bodies
     }
@@ -114,12 +115,12 @@ mod tests {
     #[test]
     fn batch_splits_into_enough_frames() {
         let mut batches = Batches::of_bodies(9);
-        let (third, whole) = (SHARED_BYTES_MAX / 3, SHARED_BYTES_MAX + 1);
-        for (byte, len) in [(1, third), (1, third), (2, third), (3, whole), (4, 10), (4, 10)] {
+        let (third, oversized) = (SHARED_BYTES_MAX / 3, SHARED_BYTES_MAX + 1);
+        for (byte, len) in [(1, third), (1, third), (2, third), (3, oversized), (4, 10), (4, 10)] {
             add(&mut batches, byte, len);
         }
-        assert_eq!(batches.waiting_bytes(), third * 3 + whole + 20 + 4 * BEFORE);
-        assert_eq!(bodies(&mut batches), [(1, third * 2), (2, third), (3, whole), (4, 20)]);
+        assert_eq!(batches.waiting_bytes(), third * 3 + oversized + 20 + 4 * PREFIX_BYTES);
+        assert_eq!(bodies(&mut batches), [(1, third * 2), (2, third), (3, oversized), (4, 20)]);
         add(&mut batches, 5, 1);
         assert_eq!(bodies(&mut batches), [(5, 1)]);
     }

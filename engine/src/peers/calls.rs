@@ -26,7 +26,7 @@ use super::control::{Control, ControlContext};
 use super::host::{self, PeerHost};
 use super::link::Target;
 use crate::api::handle::Handle;
-use crate::api::scan::{ordered, step_own};
+use crate::api::scan::{ordered, step_local};
 use crate::runtime::executor::Priority;
 use crate::runtime::node::CONTROL_CORE;
 use crate::runtime::node::Node;
@@ -116,8 +116,8 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
         let cluster_state = handle.cluster_state().await?;
         let mut are_cleared = true;
         for node in &cluster_state.alive {
-            let answer = self::call(handle, *node, call.clone()).await;
-            are_cleared &= answer == Ok(CallReply::Is(true));
+            let response = self::call(handle, *node, call.clone()).await;
+            are_cleared &= response == Ok(CallReply::Is(true));
         }
         if are_cleared {
             return Ok(());
@@ -131,7 +131,7 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
 
 impl Control {
     /// Handles an incoming call or a reply.
-    pub(super) fn take_call_frame(
+    pub(super) fn on_call_frame(
         &mut self,
         context: &mut ControlContext<'_>,
         link: LinkId,
@@ -139,14 +139,14 @@ impl Control {
     ) -> Result<(), &'static str> {
         let (tag, bytes) = bytes.split_first().ok_or("empty call frame")?;
         if *tag == body::REPLY {
-            let (id, answer) = CallReply::decode(bytes)?;
+            let (id, response) = CallReply::decode(bytes)?;
             if self.calls.waiting.get(&id).is_none_or(|waiting| waiting.link != link) {
                 // The call has timed out, or was sent to another node.
                 return Ok(());
             }
             if let Some(PendingCall { caller, .. }) = self.calls.waiting.remove(&id) {
                 // The receiver may have been dropped.
-                let _ = caller.send(Ok(answer));
+                let _ = caller.send(Ok(response));
             }
             return Ok(());
         }
@@ -156,22 +156,26 @@ impl Control {
         } else {
             (self.calls.served_count >= CALL_COUNT_MAX).then_some("too many calls in flight")
         };
-        if let Some(why) = refusal {
-            let answer = CallReply::Failed(why.to_owned());
-            context.links.push(link, Kind::Command, body::tagged(body::REPLY, &answer.encode(id)));
+        if let Some(reason) = refusal {
+            let response = CallReply::Failed(reason.to_owned());
+            context.links.push(
+                link,
+                Kind::Command,
+                body::tagged(body::REPLY, &response.encode(id)),
+            );
             return Ok(());
         }
         self.calls.served_count += 1;
-        let handle = Handle::of_command(context.node);
+        let handle = Handle::for_command(context.node);
         context.tasks.spawn_detached(Priority::Background, async move {
-            let answer = serve(&handle, call).await;
+            let response = serve(&handle, call).await;
             let reply = move |host: &mut PeerHost| {
                 host.with_control(|control, context| {
                     control.calls.served_count -= 1;
                     context.links.push(
                         link,
                         Kind::Command,
-                        body::tagged(body::REPLY, &answer.encode(id)),
+                        body::tagged(body::REPLY, &response.encode(id)),
                     );
                 });
             };
@@ -199,8 +203,10 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
         }
     }
     let result = match call {
-        Call::Snapshot { name, cut } => Ok(backup::begin(handle, &name, Timestamp(cut))),
-        Call::SnapshotTaken(name) => Ok(backup::taken(handle, &name)),
+        Call::Snapshot { name, cut } => {
+            Ok(backup::start_local_snapshot(handle, &name, Timestamp(cut)))
+        }
+        Call::SnapshotTaken(name) => Ok(backup::local_snapshot_outcome(handle, &name)),
         Call::Report => super::reports::report(handle).await.map(CallReply::Report),
         Call::Repair(id) => super::repair::repair_here(handle, id).await,
         // Sent by older nodes, which then show all keys to their clients.
@@ -220,7 +226,7 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
         }
         Call::Range { first, end, budget } => {
             let range = KeyRange { first, end };
-            let found = ordered::step_own(handle, &range, budget as usize).await;
+            let found = ordered::step_local(handle, &range, budget as usize).await;
             found.map(|found| {
                 found.map_or(CallReply::Unordered, |(keys, next)| CallReply::Range(keys, next))
             })
@@ -255,7 +261,7 @@ async fn scan_tokens(
         && bytes < REPLY_BYTES_MAX
     {
         let slots = budget.min(STEP_SLOTS);
-        let (found, after) = step_own(handle, at, slots, |_| true).await?;
+        let (found, after) = step_local(handle, at, slots, |_| true).await?;
         bytes += found.iter().map(Vec::len).sum::<usize>();
         keys.extend(found.into_iter().filter(|key| handle.token_of(key) <= to));
         next = after;
@@ -267,11 +273,12 @@ async fn scan_tokens(
 
 /// Makes all cores stop accepting writes and report if they hold any data.
 pub(super) fn survey(node: &Arc<Node>, own: usize, via: ReplyTo) {
-    let left = Arc::new(std::sync::atomic::AtomicUsize::new(node.ports.len()));
+    let remaining_cores = Arc::new(std::sync::atomic::AtomicUsize::new(node.ports.len()));
     let is_empty = Arc::new(std::sync::atomic::AtomicBool::new(true));
     let latest = Arc::new(std::sync::atomic::AtomicU64::new(0));
     for port in &node.ports {
-        let (left, is_empty, node) = (Arc::clone(&left), Arc::clone(&is_empty), Arc::clone(node));
+        let (remaining_cores, is_empty, node) =
+            (Arc::clone(&remaining_cores), Arc::clone(&is_empty), Arc::clone(node));
         let latest = Arc::clone(&latest);
         let work = move |host: &mut PeerHost| {
             use std::sync::atomic::Ordering;
@@ -282,7 +289,7 @@ pub(super) fn survey(node: &Arc<Node>, own: usize, via: ReplyTo) {
             let survey = replication.survey(shards);
             is_empty.fetch_and(survey.is_empty, Ordering::AcqRel);
             latest.fetch_max(survey.latest, Ordering::AcqRel);
-            if left.fetch_sub(1, Ordering::AcqRel) == 1 {
+            if remaining_cores.fetch_sub(1, Ordering::AcqRel) == 1 {
                 let is_empty = is_empty.load(Ordering::Acquire);
                 let survey = Survey { is_empty, latest: latest.load(Ordering::Acquire) };
                 let message = host::message(move |host| host.surveyed(via, survey));

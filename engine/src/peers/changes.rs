@@ -72,11 +72,12 @@ pub(crate) async fn order(
     if !handle.is_replicated() {
         return Ok(Err("this node is not part of a cluster".to_owned()));
     }
-    let logged = order.clone();
-    let change = handle.on_core(CONTROL_CORE, move |host| change_of(host, &logged)).await?;
+    let request_copy = order.clone();
+    let change =
+        handle.on_core(CONTROL_CORE, move |host| validated_change(host, &request_copy)).await?;
     let change = match change {
         Ok(change) => change,
-        Err(why) => return Ok(Err(why)),
+        Err(reason) => return Ok(Err(reason)),
     };
     if let Change::Revoke(key) = change {
         super::ban::ban(handle, PublicKey(key)).await?;
@@ -101,7 +102,7 @@ pub(crate) async fn order(
         AdminRequest::Replicas(..) => handle.cluster_state().await?.topology.members.len(),
         _ => usize::MAX,
     };
-    Ok(result.map(|_| done(&order, member_count)).map_err(|failure| match failure {
+    Ok(result.map(|_| success_message(&order, member_count)).map_err(|failure| match failure {
         Failure::Refused(Refusal::TooFewLeft) => {
             let remedy = "add a member first, lower `gridkv replicas`, or use --force";
             format!("{}: {remedy}", Refusal::TooFewLeft)
@@ -114,7 +115,7 @@ pub(crate) async fn order(
 }
 
 /// Returns the message reported once the change has been committed.
-fn done(order: &AdminRequest, member_count: usize) -> String {
+fn success_message(order: &AdminRequest, member_count: usize) -> String {
     match order {
         AdminRequest::Leave { .. } => {
             "this node is migrating its data to other members and will then exit".to_owned()
@@ -140,7 +141,7 @@ fn done(order: &AdminRequest, member_count: usize) -> String {
 }
 
 /// Translates a request into a topology change, or returns the reason why it is not possible.
-fn change_of(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> {
+fn validated_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> {
     let change = find_change(host, order)?;
     let state = host.state().core.replication.as_ref().and_then(|replication| replication.state());
     let lost_count = state.map_or(0, |state| state.topology.lost_by(&change));
@@ -172,8 +173,8 @@ fn find_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> 
         AdminRequest::Remove { member: name, is_forced, .. } => {
             let found = find_member(name)?;
             let is_live = |state: State| matches!(state, State::Alive | State::Suspect);
-            let seen = member.swim().member(found.id());
-            if !is_forced && seen.is_some_and(|it| is_live(it.state)) {
+            let swim_member = member.swim().member(found.id());
+            if !is_forced && swim_member.is_some_and(|it| is_live(it.state)) {
                 return Err(format!(
                     "{name} is alive: run `gridkv leave` on it to migrate its data, or use --force to remove it \
                      anyway"
@@ -192,7 +193,9 @@ fn find_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> 
             Ok(Change::Revoke(key.or_else(|_| find_member(name).map(|it| it.key))?))
         }
         AdminRequest::Stay { member: name } => Ok(Change::Stay(find_member(name)?.id)),
-        AdminRequest::Replicas(count, least) => Ok(Change::Replicas(*count, *least)),
+        AdminRequest::Replicas(count, write_replicas_min) => {
+            Ok(Change::Replicas(*count, *write_replicas_min))
+        }
         AdminRequest::AcceptLoss => {
             let own = state.own.and_then(|own| state.topology.by_node(own));
             let own = own.ok_or("this node is not a member of the cluster")?;

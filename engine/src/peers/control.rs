@@ -67,8 +67,8 @@ pub(crate) struct Control {
     /// Accepted connections that are waiting for their preamble.
     pub(super) arrivals: Arrivals,
     /// The link on which each pending request arrived.
-    vias: BTreeMap<ReplyTo, LinkId>,
-    next_via: u64,
+    reply_links: BTreeMap<ReplyTo, LinkId>,
+    next_reply_to: u64,
     callbacks: BTreeMap<Tag, Callback>,
     pub(super) next_tag: u64,
     /// When to propose the locally revoked keys again, if some are not yet committed to the
@@ -76,7 +76,7 @@ pub(crate) struct Control {
     pub(super) propose_at: Option<Instant>,
     /// Deadline for peers to prove knowledge of a currently valid secret. Links to the other peers
     /// are then closed.
-    pub(super) prove_until: Option<Instant>,
+    pub(super) proof_deadline: Option<Instant>,
     /// Cores that have not received the latest cluster state.
     stale_cores: BTreeSet<usize>,
     /// The latest cluster state, to be sent to all cores.
@@ -84,11 +84,11 @@ pub(crate) struct Control {
     /// Start time of the current slot migration, and the number of slots migrating at that time.
     pub(super) moving_since: Option<(Instant, u16)>,
     /// Bytes that anti-entropy had fetched when the migration started.
-    fetched_before: Arc<AtomicU64>,
+    fetched_bytes_at_start: Arc<AtomicU64>,
     /// The most recently logged topology.
     installed: Option<Arc<Topology>>,
     /// True until the first event loop iteration.
-    is_new: bool,
+    is_first_iteration: bool,
     pub(super) calls: super::calls::Calls,
 }
 
@@ -127,28 +127,29 @@ impl Control {
             state_writer: StateWriter::new(file),
             seeds,
             arrivals: Arrivals::new(connect_timeout),
-            vias: BTreeMap::new(),
-            next_via: 1,
+            reply_links: BTreeMap::new(),
+            next_reply_to: 1,
             callbacks: BTreeMap::new(),
             next_tag: 1,
             propose_at: Some(Instant::ZERO),
-            prove_until: None,
+            proof_deadline: None,
             stale_cores: BTreeSet::new(),
             cluster_state: None,
             moving_since: None,
-            fetched_before: Arc::default(),
+            fetched_bytes_at_start: Arc::default(),
             installed: None,
-            is_new: true,
+            is_first_iteration: true,
             calls: super::calls::Calls::default(),
         }
     }
 
     /// Returns the time of the next timer.
     pub(super) fn due_at(&self) -> Option<Instant> {
-        let has_work = self.is_new || !self.stale_cores.is_empty() || self.state_writer.is_done();
+        let has_work =
+            self.is_first_iteration || !self.stale_cores.is_empty() || self.state_writer.is_done();
         let now = has_work.then_some(Instant::ZERO);
         let timers =
-            [self.arrivals.due_at(), self.seeds.due_at(), self.propose_at, self.prove_until];
+            [self.arrivals.due_at(), self.seeds.due_at(), self.propose_at, self.proof_deadline];
         let times = [self.member.poll_timeout(), now].into_iter().chain(timers);
         times.flatten().min()
     }
@@ -167,7 +168,7 @@ pub(super) struct ControlContext<'a> {
 impl Control {
     /// Handles sockets and timers.
     pub(super) fn run_iteration(&mut self, context: &mut ControlContext<'_>, ready: &[u32]) {
-        self.is_new = false;
+        self.is_first_iteration = false;
         for token in ready {
             match *token {
                 LISTENER => self.accept(context),
@@ -207,8 +208,9 @@ impl Control {
     /// Logs a change in a member's reachability. Nodes outside the topology are logged when they
     /// join.
     fn log_member_state(&self, node: &Node, member: &swim::Member) {
-        let known = self.member.state().and_then(|state| state.topology.member(member.id));
-        let Some(name) = known.map(|known| &known.name) else {
+        let topology_member =
+            self.member.state().and_then(|state| state.topology.member(member.id));
+        let Some(name) = topology_member.map(|topology_member| &topology_member.name) else {
             tracing::debug!(id = %member.id, state = ?member.state, "state change of a non-member node");
             return;
         };
@@ -234,9 +236,9 @@ impl Control {
         &mut self,
         context: &mut ControlContext<'_>,
         index: usize,
-        found: Result<Vec<SocketAddr>, String>,
+        resolution: Result<Vec<SocketAddr>, String>,
     ) {
-        if let Some(addresses) = self.seeds.resolved(index, found) {
+        if let Some(addresses) = self.seeds.resolved(index, resolution) {
             self.notify_member(context, Input::Seeds(addresses));
         }
     }
@@ -245,7 +247,7 @@ impl Control {
     fn drain(&mut self, context: &mut ControlContext<'_>) {
         while let Some(output) = self.member.poll_output() {
             match output {
-                MemberOutput::Persist(bytes) => self.state_writer.keep(context.node, bytes),
+                MemberOutput::Persist(bytes) => self.state_writer.start_write(context.node, bytes),
                 MemberOutput::Datagram { to, bytes } => {
                     let sealed = self.seal.seal(&self.local, context.now.wall, &bytes);
                     self.datagrams.send(to, &sealed);
@@ -259,10 +261,10 @@ impl Control {
                     let request = body::tagged(body::REQUEST, &request.encode());
                     context.links.push(link, Kind::Consensus, request);
                 }
-                MemberOutput::Response(via, answer) => {
-                    let Some(link) = self.vias.remove(&via) else { continue };
-                    let answer = body::tagged(body::REPLY, &answer.encode());
-                    context.links.push(link, Kind::Consensus, answer);
+                MemberOutput::Response(via, response) => {
+                    let Some(link) = self.reply_links.remove(&via) else { continue };
+                    let response = body::tagged(body::REPLY, &response.encode());
+                    context.links.push(link, Kind::Consensus, response);
                 }
                 MemberOutput::Survey(via) => super::calls::survey(context.node, context.core, via),
                 MemberOutput::State(state) => self.on_state(context.node, state),
@@ -279,7 +281,7 @@ impl Control {
                 MemberOutput::Changed(member) => {
                     self.log_member_state(context.node, &member);
                     if self.member.needs_seeds() {
-                        self.seeds.seek(context.now.at);
+                        self.seeds.resolve_soon(context.now.at);
                     }
                 }
                 MemberOutput::Forgotten(member) => {
@@ -328,13 +330,13 @@ impl Control {
         }
         tracing::debug!(epoch = topology.epoch, "topology");
         let moving = topology.moving_count();
-        let before = self.moving_since.filter(|(_, count)| moving <= *count);
-        match (self.moving_since, before, moving) {
+        let previous = self.moving_since.filter(|(_, count)| moving <= *count);
+        match (self.moving_since, previous, moving) {
             (Some((since, count)), _, 0) => self.log_migration(context, since, count, false),
             (None, _, 1..) => self.log_migration(context, context.now.at, moving, true),
             _ => {}
         }
-        self.moving_since = (moving > 0).then_some(before.unwrap_or((context.now.at, moving)));
+        self.moving_since = (moving > 0).then_some(previous.unwrap_or((context.now.at, moving)));
         self.installed = Some(topology);
     }
 
@@ -347,21 +349,23 @@ impl Control {
         count: u16,
         is_start: bool,
     ) {
-        let took = context.now.at.saturating_since(since);
-        let (handle, before) = (Handle::of_command(context.node), Arc::clone(&self.fetched_before));
+        let elapsed = context.now.at.saturating_since(since);
+        let (handle, previous) =
+            (Handle::for_command(context.node), Arc::clone(&self.fetched_bytes_at_start));
         context.tasks.spawn_detached(Priority::Background, async move {
             // Fails only when a core has stopped.
             let Ok(status) = Status::collect(&handle).await else { return };
             let fetched = status.metrics.comparisons.record_bytes;
-            let before = before.swap(fetched, Ordering::Relaxed);
+            let previous = previous.swap(fetched, Ordering::Relaxed);
             let text = if is_start {
                 format!("migrating {count} of {SLOT_COUNT} slots")
             } else {
-                let took = Duration::from_millis(u64::try_from(took.as_millis()).unwrap_or(0));
-                let (took, bytes) =
-                    (humantime::format_duration(took), fetched.saturating_sub(before));
+                let elapsed =
+                    Duration::from_millis(u64::try_from(elapsed.as_millis()).unwrap_or(0));
+                let (elapsed, bytes) =
+                    (humantime::format_duration(elapsed), fetched.saturating_sub(previous));
                 let bytes = bytesize::ByteSize::b(bytes).display().iec();
-                format!("migrated {count} slots in {took}; this node fetched {bytes}")
+                format!("migrated {count} slots in {elapsed}; this node fetched {bytes}")
             };
             handle.node().events().note(text);
         });
@@ -388,7 +392,7 @@ impl Control {
     }
 
     /// Handles a membership, topology or call frame.
-    pub(super) fn take_frame(
+    pub(super) fn on_frame(
         &mut self,
         context: &mut ControlContext<'_>,
         link: LinkId,
@@ -405,7 +409,7 @@ impl Control {
             return Ok(());
         }
         if kind == Kind::Command {
-            return self.take_call_frame(context, link, body);
+            return self.on_call_frame(context, link, body);
         }
         let malformed = "the peer sent a malformed topology message";
         let (tag, bytes) = body.split_first().ok_or(malformed)?;
@@ -413,13 +417,13 @@ impl Control {
             let Some(target) = context.links.get(link).and_then(|link| link.target) else {
                 return Err("the peer sent an unexpected reply");
             };
-            let answer = Response::decode(bytes).map_err(|_| malformed)?;
-            self.notify_member(context, Input::Response(target.address, sender, answer));
+            let response = Response::decode(bytes).map_err(|_| malformed)?;
+            self.notify_member(context, Input::Response(target.address, sender, response));
         } else {
             let request = Request::decode(bytes).map_err(|_| malformed)?;
-            let via = ReplyTo(self.next_via);
-            self.next_via += 1;
-            self.vias.insert(via, link);
+            let via = ReplyTo(self.next_reply_to);
+            self.next_reply_to += 1;
+            self.reply_links.insert(via, link);
             self.notify_member(context, Input::Request(via, sender, request));
         }
         Ok(())
@@ -505,8 +509,12 @@ impl PeerHost {
     }
 
     /// Called with the addresses of a seed, or with the error from resolving its host name.
-    pub(super) fn seed_resolved(&mut self, index: usize, found: Result<Vec<SocketAddr>, String>) {
-        self.with_control(|control, context| control.on_resolved(context, index, found));
+    pub(super) fn seed_resolved(
+        &mut self,
+        index: usize,
+        resolution: Result<Vec<SocketAddr>, String>,
+    ) {
+        self.with_control(|control, context| control.on_resolved(context, index, resolution));
     }
 
     /// Probes an address at which this node's own key was seen, to detect a duplicate node.

@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::runtime::clock::wall_time;
 
 /// Number of events retained.
-const KEPT_COUNT: usize = 100;
+const EVENT_COUNT_MAX: usize = 100;
 
 /// An event, with its Unix time in milliseconds.
 #[derive(Clone, Debug, Serialize)]
@@ -34,20 +34,20 @@ impl Events {
     /// Records an informational event: an operator action, an expected change or a recovery.
     pub(crate) fn note(&self, text: String) {
         tracing::info!("{text}");
-        self.keep(false, text);
+        self.append(false, text);
     }
 
     /// Records an event that needs an operator's attention.
     pub(crate) fn warn(&self, text: String) {
         tracing::warn!("{text}");
-        self.keep(true, text);
+        self.append(true, text);
     }
 
-    fn keep(&self, is_alarming: bool, text: String) {
+    fn append(&self, is_alarming: bool, text: String) {
         let at = wall_time().as_millis();
         let mut events = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         events.push_back(Event { at, is_alarming, text });
-        if events.len() > KEPT_COUNT {
+        if events.len() > EVENT_COUNT_MAX {
             events.pop_front();
         }
     }

@@ -64,7 +64,7 @@ pub enum IdentityError {
 }
 
 /// Returns a function that adds the operation and path to an I/O error.
-fn failed<'a>(
+fn io_error<'a>(
     action: &'static str,
     path: &'a Path,
 ) -> impl FnOnce(io::Error) -> IdentityError + 'a {
@@ -103,9 +103,9 @@ pub fn load_or_create(directory: &Path) -> Result<Identity, IdentityError> {
     }
     match create_key(&path) {
         Err(IdentityError::Exists { .. }) => {
-            load_key(&path)?.ok_or_else(|| failed("read", &path)(ErrorKind::NotFound.into()))
+            load_key(&path)?.ok_or_else(|| io_error("read", &path)(ErrorKind::NotFound.into()))
         }
-        made => made,
+        result => result,
     }
 }
 
@@ -130,17 +130,17 @@ pub fn create_key(path: &Path) -> Result<Identity, IdentityError> {
     let identity = Identity::from_secret(random_secret()?);
     make_directory(parent_of(path))?;
     let text = format!("{}\n", hex::encode(identity.secret()));
-    let partial = write_partial(path, &text, SECRET_MODE)?;
+    let temporary = write_temporary(path, &text, SECRET_MODE)?;
     // Unlike a rename, a link does not replace an existing file.
-    let linked = std::fs::hard_link(&partial, path);
-    let removed = std::fs::remove_file(&partial);
+    let linked = std::fs::hard_link(&temporary, path);
+    let removed = std::fs::remove_file(&temporary);
     match linked {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             return Err(IdentityError::Exists { path: path.to_owned() });
         }
-        linked => linked.map_err(failed("create", path))?,
+        linked => linked.map_err(io_error("create", path))?,
     }
-    removed.map_err(failed("remove", &partial))?;
+    removed.map_err(io_error("remove", &temporary))?;
     sync_directory(parent_of(path))?;
     Ok(identity)
 }
@@ -163,8 +163,8 @@ pub fn load_certificate(directory: &Path) -> Result<Option<Certificate>, Identit
 /// [`IdentityError`].
 pub fn store_certificate(directory: &Path, certificate: &Certificate) -> Result<(), IdentityError> {
     let path = certificate_path(directory);
-    let partial = write_partial(&path, &format!("{certificate}\n"), PUBLIC_MODE)?;
-    std::fs::rename(&partial, &path).map_err(failed("create", &path))?;
+    let temporary = write_temporary(&path, &format!("{certificate}\n"), PUBLIC_MODE)?;
+    std::fs::rename(&temporary, &path).map_err(io_error("create", &path))?;
     sync_directory(directory)
 }
 
@@ -176,9 +176,9 @@ pub fn store_certificate(directory: &Path, certificate: &Certificate) -> Result<
 /// could block forever.
 pub fn load_secret(path: &Path) -> Result<String, IdentityError> {
     if std::fs::metadata(path).is_ok_and(|it| !it.is_file()) {
-        return Err(failed("read", path)(io::Error::other("it is not a regular file")));
+        return Err(io_error("read", path)(io::Error::other("it is not a regular file")));
     }
-    read(path)?.ok_or_else(|| failed("read", path)(rustix::io::Errno::NOENT.into()))
+    read(path)?.ok_or_else(|| io_error("read", path)(rustix::io::Errno::NOENT.into()))
 }
 
 fn random_secret() -> Result<[u8; KEY_BYTES], IdentityError> {
@@ -195,32 +195,33 @@ fn read(path: &Path) -> Result<Option<String>, IdentityError> {
     match File::open(path).and_then(|it| it.take(FILE_BYTES_MAX).read_to_end(&mut bytes)) {
         Ok(_) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed("read", path)(error)),
+        Err(error) => Err(io_error("read", path)(error)),
     }
 }
 
 /// Writes `text` to a temporary file next to `path`, syncs it, and returns its path.
-fn write_partial(path: &Path, text: &str, mode: u32) -> Result<PathBuf, IdentityError> {
+fn write_temporary(path: &Path, text: &str, mode: u32) -> Result<PathBuf, IdentityError> {
     let mut name = path.file_name().unwrap_or_default().to_owned();
     name.push(format!(".{}.tmp", std::process::id()));
-    let partial = path.with_file_name(name);
-    let make = || OpenOptions::new().write(true).create_new(true).mode(mode).open(&partial);
-    let mut file = match make() {
+    let temporary = path.with_file_name(name);
+    let create_file =
+        || OpenOptions::new().write(true).create_new(true).mode(mode).open(&temporary);
+    let mut file = match create_file() {
         // Left behind by an earlier process with the same process ID.
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
-            std::fs::remove_file(&partial).map_err(failed("remove", &partial))?;
-            make()
+            std::fs::remove_file(&temporary).map_err(io_error("remove", &temporary))?;
+            create_file()
         }
-        made => made,
+        result => result,
     }
-    .map_err(failed("create", &partial))?;
+    .map_err(io_error("create", &temporary))?;
     let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
     if let Err(error) = written {
         // Report the write error, not a cleanup failure.
-        let _ = std::fs::remove_file(&partial);
-        return Err(failed("write", &partial)(error));
+        let _ = std::fs::remove_file(&temporary);
+        return Err(io_error("write", &temporary)(error));
     }
-    Ok(partial)
+    Ok(temporary)
 }
 
 /// Creates a directory and its parents with owner-only permissions.
@@ -228,8 +229,8 @@ fn make_directory(path: &Path) -> Result<(), IdentityError> {
     if path.is_dir() {
         return Ok(());
     }
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(failed("create", path))?;
+    let result = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    result.map_err(io_error("create", path))?;
     sync_directory(parent_of(path))
 }
 
@@ -241,7 +242,7 @@ fn parent_of(path: &Path) -> &Path {
 }
 
 fn sync_directory(path: &Path) -> Result<(), IdentityError> {
-    File::open(path).and_then(|it| it.sync_all()).map_err(failed("sync", path))
+    File::open(path).and_then(|it| it.sync_all()).map_err(io_error("sync", path))
 }
 
 #[cfg(test)]
@@ -260,8 +261,8 @@ mod tests {
 
     #[test]
     fn identity_is_created_once_and_persists() {
-        let place = tempfile::tempdir().unwrap();
-        let directory = place.path().join("new").join("data");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let directory = temp_dir.path().join("new").join("data");
         let identity = load_or_create(&directory).unwrap();
         assert_eq!(load_or_create(&directory).unwrap().id(), identity.id());
         assert_eq!(names(&directory), [KEY]);
@@ -271,43 +272,43 @@ mod tests {
         assert!(matches!(again, IdentityError::Exists { .. }), "{again}");
         assert_eq!(names(&directory), [KEY]);
         assert_eq!(load_or_create(&directory).unwrap().id(), identity.id());
-        let other = load_or_create(place.path()).unwrap();
+        let other = load_or_create(temp_dir.path()).unwrap();
         assert_ne!(other.id(), identity.id());
     }
 
     #[test]
     fn certificate_is_replaced() {
-        let place = tempfile::tempdir().unwrap();
-        assert_eq!(load_certificate(place.path()).unwrap(), None);
+        let temp_dir = tempfile::tempdir().unwrap();
+        assert_eq!(load_certificate(temp_dir.path()).unwrap(), None);
         let (key, node) = (Identity::from_secret([1; 32]), Identity::from_secret([2; 32]).public());
         for cluster in ["blue", "red"] {
             let certificate = Certificate::issue(&key, node, cluster);
-            store_certificate(place.path(), &certificate).unwrap();
-            assert_eq!(load_certificate(place.path()).unwrap(), Some(certificate));
+            store_certificate(temp_dir.path(), &certificate).unwrap();
+            assert_eq!(load_certificate(temp_dir.path()).unwrap(), Some(certificate));
         }
-        assert_eq!(names(place.path()), [CERTIFICATE]);
+        assert_eq!(names(temp_dir.path()), [CERTIFICATE]);
     }
 
     #[test]
     fn invalid_files_are_rejected_and_left_intact() {
-        let place = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         for text in ["", "abc", &"0".repeat(63), &"g".repeat(64)] {
-            std::fs::write(key_path(place.path()), text).unwrap();
-            let found = load_or_create(place.path()).unwrap_err();
-            assert!(matches!(found, IdentityError::NotAKey { .. }), "{found}");
-            assert_eq!(std::fs::read_to_string(key_path(place.path())).unwrap(), text);
-            std::fs::write(certificate_path(place.path()), text).unwrap();
-            let found = load_certificate(place.path()).unwrap_err();
-            assert!(matches!(found, IdentityError::NotACertificate { .. }), "{found}");
+            std::fs::write(key_path(temp_dir.path()), text).unwrap();
+            let actual = load_or_create(temp_dir.path()).unwrap_err();
+            assert!(matches!(actual, IdentityError::NotAKey { .. }), "{actual}");
+            assert_eq!(std::fs::read_to_string(key_path(temp_dir.path())).unwrap(), text);
+            std::fs::write(certificate_path(temp_dir.path()), text).unwrap();
+            let actual = load_certificate(temp_dir.path()).unwrap_err();
+            assert!(matches!(actual, IdentityError::NotACertificate { .. }), "{actual}");
         }
     }
 
     #[test]
     fn leftovers_of_interrupted_attempts_are_harmless() {
-        let place = tempfile::tempdir().unwrap();
+        let temp_dir = tempfile::tempdir().unwrap();
         let left = format!("{KEY}.{}.tmp", std::process::id());
-        std::fs::write(place.path().join(left), "half").unwrap();
-        load_or_create(place.path()).unwrap();
-        assert_eq!(names(place.path()), [KEY]);
+        std::fs::write(temp_dir.path().join(left), "half").unwrap();
+        load_or_create(temp_dir.path()).unwrap();
+        assert_eq!(names(temp_dir.path()), [KEY]);
     }
 }

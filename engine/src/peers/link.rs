@@ -85,7 +85,7 @@ pub(super) struct Link {
     /// Other queued frames.
     pub(super) others: Vec<(Kind, Vec<u8>)>,
     /// The final handshake message, not yet sent, and the seal for the frames that follow it.
-    pub(super) last_of_handshake: Option<Vec<u8>>,
+    pub(super) final_handshake_message: Option<Vec<u8>>,
     pub(super) seal_after_handshake: Option<Seal>,
     /// The seal expected on the peer's frames after the handshake.
     pub(super) receive_seal: Seal,
@@ -122,7 +122,7 @@ impl Link {
             commands: Batches::of_bodies(body::REQUEST),
             command_replies: Batches::of_bodies(body::REPLY),
             others: Vec::new(),
-            last_of_handshake: None,
+            final_handshake_message: None,
             seal_after_handshake: None,
             receive_seal: Seal::Checksum,
             peer: None,
@@ -159,9 +159,9 @@ impl Link {
     }
 
     /// Queues a request to a replica. Returns `false` if it is too large for a frame.
-    pub(super) fn push_request(&mut self, ask: PeerRequest, archive: &[u8]) -> bool {
+    pub(super) fn push_request(&mut self, request: PeerRequest, archive: &[u8]) -> bool {
         let Some(frame) = self.messages.frame_for(archive.len()) else { return false };
-        message::push_request(ask, archive, frame);
+        message::push_request(request, archive, frame);
         self.traffic.messages_out += 1;
         true
     }
@@ -195,16 +195,16 @@ impl Link {
     /// Resets a failed link and discards all queued data. A dialled link is redialled after a
     /// backoff.
     pub(super) fn fail(&mut self, now: Instant) {
-        let pause = BACKOFF_MIN * (1 << self.failures.min(5));
+        let backoff = BACKOFF_MIN * (1 << self.failures.min(5));
         self.failures += 1;
-        self.state = LinkState::Waiting(now + pause.min(BACKOFF_MAX));
+        self.state = LinkState::Waiting(now + backoff.min(BACKOFF_MAX));
         self.reader = FrameReader::default();
         self.writer = FrameWriter::default();
         self.messages = Batches::of_messages();
         self.commands = Batches::of_bodies(body::REQUEST);
         self.command_replies = Batches::of_bodies(body::REPLY);
         self.others.clear();
-        self.last_of_handshake = None;
+        self.final_handshake_message = None;
         self.seal_after_handshake = None;
         self.peer = None;
         self.proven_key = None;
@@ -218,16 +218,16 @@ impl Link {
     /// Returns the reason why decryption failed.
     pub(super) fn unseal<'b>(&mut self, bytes: &'b [u8]) -> Result<Cow<'b, [u8]>, String> {
         let Some(secure) = &mut self.secure else { return Ok(Cow::Borrowed(bytes)) };
-        let mut plain = Vec::with_capacity(bytes.len());
-        secure.open(bytes, &mut plain)?;
-        Ok(Cow::Owned(plain))
+        let mut plaintext = Vec::with_capacity(bytes.len());
+        secure.open(bytes, &mut plaintext)?;
+        Ok(Cow::Owned(plaintext))
     }
 
     /// Encrypts outgoing bytes. They are buffered until the TLS handshake completes.
-    pub(super) fn seal(&mut self, plain: Vec<u8>) -> Vec<u8> {
+    pub(super) fn seal(&mut self, plaintext: Vec<u8>) -> Vec<u8> {
         match &mut self.secure {
-            None => plain,
-            Some(secure) => secure.seal(&plain),
+            None => plaintext,
+            Some(secure) => secure.seal(&plaintext),
         }
     }
 
@@ -240,11 +240,12 @@ impl Link {
     /// completes.
     pub(super) fn write_handshake(&mut self, wall_ms: u64, out: &mut Vec<u8>) {
         let others = std::mem::take(&mut self.others);
-        let (said, rest) = others.into_iter().partition(|(kind, _)| *kind == Kind::Handshake);
+        let (handshake_frames, rest) =
+            others.into_iter().partition(|(kind, _)| *kind == Kind::Handshake);
         self.others = rest;
-        let said: Vec<(Kind, Vec<u8>)> = said;
-        let last = self.last_of_handshake.take();
-        for body in said.into_iter().map(|(_, body)| body).chain(last) {
+        let handshake_frames: Vec<(Kind, Vec<u8>)> = handshake_frames;
+        let last = self.final_handshake_message.take();
+        for body in handshake_frames.into_iter().map(|(_, body)| body).chain(last) {
             body::write(&mut self.writer, Kind::Handshake, wall_ms, &body, out);
         }
         if let Some(seal) = self.seal_after_handshake.take() {

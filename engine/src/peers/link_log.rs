@@ -35,7 +35,7 @@ impl LinkLog {
         // links are discarded on failure, so they have no failure count.
         let should_log = link.failures > 0 || target.shard == CONTROL && !link.is_open();
         let should_log = should_log && !is_nowhere(target.address);
-        if should_log && self.note(target.address, Problem::Unreachable) {
+        if should_log && self.record(target.address, Problem::Unreachable) {
             tracing::warn!(address = %target.address, why, "peer is unreachable");
         }
     }
@@ -45,7 +45,7 @@ impl LinkLog {
         // Accepted connections come from ephemeral ports, so only the IP address is used.
         let address =
             link.target.map_or_else(|| SocketAddr::new(link.address.ip(), 0), |it| it.address);
-        if !self.note(address, Problem::Refused) {
+        if !self.record(address, Problem::Refused) {
             return;
         }
         if let Some(target) = link.target {
@@ -57,7 +57,7 @@ impl LinkLog {
     }
 
     /// Called when a handshake has succeeded.
-    pub(super) fn forget(&mut self, address: SocketAddr) {
+    pub(super) fn on_connected(&mut self, address: SocketAddr) {
         self.logged.retain(|(it, _)| *it != address);
         self.latest.take_if(|(it, _)| *it == address);
     }
@@ -68,7 +68,7 @@ impl LinkLog {
     }
 
     /// Records a problem. Returns true if it should be logged.
-    fn note(&mut self, address: SocketAddr, what: Problem) -> bool {
-        self.logged.len() < LOGGED_COUNT_MAX && self.logged.insert((address, what))
+    fn record(&mut self, address: SocketAddr, problem: Problem) -> bool {
+        self.logged.len() < LOGGED_COUNT_MAX && self.logged.insert((address, problem))
     }
 }

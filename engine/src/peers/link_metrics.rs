@@ -55,24 +55,24 @@ impl AddAssign for PeerMetrics {
 impl Links {
     /// Returns the metrics of this core's links, by member.
     pub(super) fn metrics(&self, ring: &mut DataRing) -> BTreeMap<NodeId, PeerMetrics> {
-        let lost = self.lost_traffic.iter().map(|(node, traffic)| {
+        let lost = self.closed_link_traffic.iter().map(|(node, traffic)| {
             (*node, PeerMetrics { traffic: *traffic, ..PeerMetrics::default() })
         });
-        let mut all: BTreeMap<NodeId, PeerMetrics> = lost.collect();
+        let mut by_member: BTreeMap<NodeId, PeerMetrics> = lost.collect();
         for (id, link) in self.iter() {
             let Some(node) = self.node_of(id).or_else(|| link.target?.node) else { continue };
             let connection = link.connection();
             let socket = connection.and_then(|it| ring.socket(it));
             let round_trip = socket.and_then(|it| self.carrier.streams.round_trip(it));
             let unsent = connection.map_or(0, |it| ring.unsent_bytes(it));
-            *all.entry(node).or_default() += PeerMetrics {
+            *by_member.entry(node).or_default() += PeerMetrics {
                 traffic: link.traffic,
                 link_count: link.is_open().into(),
                 queued_bytes: (link.waiting_bytes() + unsent) as u64,
                 round_trip,
             };
         }
-        all
+        by_member
     }
 }
 
@@ -103,12 +103,12 @@ const COUNT_PER_ADDRESS: usize = 128;
 /// Time allowed for the first bytes when slots are scarce. A peer sends them as soon as it has
 /// connected.
 const SILENCE_MAX: Duration = Duration::from_millis(300);
-/// Returns the limits for unauthenticated peers, with `patience` as the timeout of each step.
-pub(super) const fn rules(patience: Duration) -> Rules {
+/// Returns the limits for unauthenticated peers, with `auth_timeout` as the timeout of each step.
+pub(super) const fn rules(auth_timeout: Duration) -> Rules {
     Rules {
         count_max: UNAUTHENTICATED_COUNT_MAX,
         count_per_address: COUNT_PER_ADDRESS,
-        silence_max: SILENCE_MAX,
-        patience,
+        first_bytes_timeout: SILENCE_MAX,
+        auth_timeout,
     }
 }

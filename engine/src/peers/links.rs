@@ -41,7 +41,7 @@ use crate::runtime::sockets::pre_auth::UnidentifiedPeers;
 const REJECTION_LINGER: Duration = Duration::from_millis(100);
 
 /// Maximum size of a frame between control cores, in bytes. Larger frames are dropped.
-const OTHER_BYTES_MAX: usize = BODY_BYTES_MAX - 64;
+const CONTROL_FRAME_BYTES_MAX: usize = BODY_BYTES_MAX - 64;
 
 /// The peer links of one core, with their indexes and counters.
 pub(crate) struct Links {
@@ -59,13 +59,13 @@ pub(crate) struct Links {
     by_slot: Vec<Option<(ConnectionId, LinkId)>>,
     next_id: u32,
     /// Traffic totals of closed links, by member.
-    pub(super) lost_traffic: BTreeMap<NodeId, Traffic>,
+    pub(super) closed_link_traffic: BTreeMap<NodeId, Traffic>,
     /// Links with data to send.
     queue: Vec<LinkId>,
     /// Connections that will be closed once their final data has been sent.
     closing: Vec<(ConnectionId, Instant)>,
     /// Links to close because their peer has left the cluster or changed its address.
-    gone: Vec<LinkId>,
+    obsolete: Vec<LinkId>,
     /// Links that must repeat the handshake, for example because this node's store ID changed.
     outdated: Vec<LinkId>,
     /// Node IDs by member identity in the current topology.
@@ -75,7 +75,7 @@ pub(crate) struct Links {
     /// Store IDs, which distinguish a member's store from its replacement: those in the topology,
     /// and those that the members last reported.
     stores: BTreeMap<NodeId, u64>,
-    stores_heard: BTreeMap<NodeId, u64>,
+    reported_stores: BTreeMap<NodeId, u64>,
     /// Banned nodes.
     revoked: BTreeSet<MemberId>,
     /// Keys revoked through this node.
@@ -84,7 +84,7 @@ pub(crate) struct Links {
     /// An address where this node's own key was seen.
     pub(super) duplicate_at: Option<SocketAddr>,
     /// Address and epoch of a cluster member that connected while this node is in no cluster.
-    pub(super) heard: Option<(SocketAddr, Epoch)>,
+    pub(super) discovered_cluster: Option<(SocketAddr, Epoch)>,
     pub(super) bytes_in: u64,
     pub(super) bytes_out: u64,
     pub(super) frames_in: u64,
@@ -108,20 +108,20 @@ impl Links {
             by_target: BTreeMap::new(),
             by_slot: Vec::new(),
             next_id: FIRST_LINK,
-            lost_traffic: BTreeMap::new(),
+            closed_link_traffic: BTreeMap::new(),
             queue: Vec::new(),
             closing: Vec::new(),
-            gone: Vec::new(),
+            obsolete: Vec::new(),
             outdated: Vec::new(),
             nodes: BTreeMap::new(),
             addresses: BTreeSet::new(),
             stores: BTreeMap::new(),
-            stores_heard: BTreeMap::new(),
+            reported_stores: BTreeMap::new(),
             revoked: BTreeSet::new(),
             ban: BTreeSet::new(),
             link_log: LinkLog::default(),
             duplicate_at: None,
-            heard: None,
+            discovered_cluster: None,
             bytes_in: 0,
             bytes_out: 0,
             frames_in: 0,
@@ -144,18 +144,18 @@ impl Links {
         self.addresses = members.iter().map(|it| it.address).collect();
         self.stores = members.iter().map(|it| (it.node(), it.store)).collect();
         let is_member = |node: &NodeId| members.iter().any(|it| it.node() == *node);
-        self.lost_traffic.retain(|node, _| is_member(node));
+        self.closed_link_traffic.retain(|node, _| is_member(node));
         self.revoked =
             cluster_state.topology.revoked.iter().map(|key| PublicKey(*key).id()).collect();
         self.revoked.extend(self.ban.iter().map(PublicKey::id));
-        self.cut_revoked();
+        self.close_revoked_links();
         let address_of = |node| cluster_state.topology.by_node(node).map(|member| member.address);
-        let is_gone =
+        let is_obsolete =
             |it: &&Target| it.node.is_some_and(|node| address_of(node) != Some(it.address));
-        let gone: Vec<Target> = self.by_target.keys().filter(is_gone).copied().collect();
-        for target in gone {
+        let obsolete: Vec<Target> = self.by_target.keys().filter(is_obsolete).copied().collect();
+        for target in obsolete {
             let id = self.by_target.remove(&target).expect("the link exists");
-            self.gone.push(id);
+            self.obsolete.push(id);
         }
         // Dial eagerly, so that unreachable peers are known before there is anything to send.
         let Some((first, last)) = own else { return };
@@ -171,18 +171,18 @@ impl Links {
     pub(super) fn ban(&mut self, key: PublicKey) {
         self.ban.insert(key);
         self.revoked.insert(key.id());
-        self.cut_revoked();
+        self.close_revoked_links();
     }
 
     /// Schedules the links to banned peers for closing.
-    fn cut_revoked(&mut self) {
+    fn close_revoked_links(&mut self) {
         let is_revoked = |link: &Link| link.peer.is_some_and(|it| self.revoked.contains(&it));
         let revoked = self.links.iter().filter(|(_, link)| is_revoked(link));
         self.outdated.extend(revoked.map(|(id, _)| *id));
     }
 
     /// Closes the links to all peers that are not in `peers`.
-    pub(super) fn keep_only(&mut self, peers: &BTreeSet<MemberId>) {
+    pub(super) fn retain_peers(&mut self, peers: &BTreeSet<MemberId>) {
         let is_other = |link: &Link| link.peer.is_some_and(|it| !peers.contains(&it));
         let others = self.links.iter().filter(|(_, link)| is_other(link));
         self.outdated.extend(others.map(|(id, _)| *id));
@@ -193,9 +193,9 @@ impl Links {
         self.local = Arc::clone(local);
         let Security::Sign(Trust::Keys(keys)) = &local.security else { return };
         let trusted: BTreeSet<MemberId> = keys.iter().map(PublicKey::id).collect();
-        let is_lost = |link: &Link| link.peer.is_some_and(|peer| !trusted.contains(&peer));
-        let lost = self.links.iter().filter(|(_, link)| is_lost(link));
-        self.outdated.extend(lost.map(|(id, _)| *id));
+        let is_untrusted = |link: &Link| link.peer.is_some_and(|peer| !trusted.contains(&peer));
+        let untrusted = self.links.iter().filter(|(_, link)| is_untrusted(link));
+        self.outdated.extend(untrusted.map(|(id, _)| *id));
     }
 
     /// Sets this node's store ID. If it changed, all links reconnect so that peers learn it from
@@ -234,7 +234,7 @@ impl Links {
     }
 
     /// Queues a link that has TLS output to send.
-    pub(super) fn answer_sealed(&mut self, id: LinkId) {
+    pub(super) fn queue_tls_output(&mut self, id: LinkId) {
         if self.links.get(&id).is_some_and(Link::has_sealed_output) {
             self.queue.push(id);
         }
@@ -266,7 +266,7 @@ impl Links {
             }
         }
         let is_other = |(node, store): &(&NodeId, &u64)| self.stores.get(node) != Some(store);
-        unopened.extend(self.stores_heard.iter().filter(is_other).map(|(node, _)| *node));
+        unopened.extend(self.reported_stores.iter().filter(is_other).map(|(node, _)| *node));
         (unopened, failing)
     }
 
@@ -282,24 +282,24 @@ impl Links {
     pub(super) fn due_at(&self) -> Option<Instant> {
         let closing = self.closing.iter().map(|(_, at)| *at);
         let links = self.unopened.iter().filter_map(|id| self.links.get(id)?.due_at());
-        let has_work = !self.gone.is_empty() || !self.outdated.is_empty();
+        let has_work = !self.obsolete.is_empty() || !self.outdated.is_empty();
         let now = has_work.then_some(Instant::ZERO);
         links.chain(closing).chain(self.unauthenticated.due_at()).chain(now).min()
     }
 
     /// Queues a request on the link to a peer's shard. Returns `false` if it will not arrive.
-    pub(super) fn send(&mut self, to: Place, ask: PeerRequest, archive: &[u8]) -> bool {
+    pub(super) fn send(&mut self, to: Place, peer_request: PeerRequest, archive: &[u8]) -> bool {
         let id = self.dial(to.into());
         let link = self.links.get_mut(&id).expect("the link exists");
         if link.is_failing() || link.waiting_bytes() > WAITING_BYTES_MAX {
             return false;
         }
         let was_empty = link.waiting_bytes() == 0;
-        let is_taken = link.push_request(ask, archive);
-        if was_empty && is_taken {
+        let is_queued = link.push_request(peer_request, archive);
+        if was_empty && is_queued {
             self.queue.push(id);
         }
-        is_taken
+        is_queued
     }
 
     /// Queues a reply on the link that carried the request, if that link still exists.
@@ -336,9 +336,9 @@ impl Links {
         if link.is_failing() || link.waiting_bytes() > WAITING_BYTES_MAX {
             return false;
         }
-        let is_taken = link.push_command(entry, false);
+        let is_queued = link.push_command(entry, false);
         self.queue.push(id);
-        is_taken
+        is_queued
     }
 
     /// Queues the reply to a command on the link that carried it, if that link still exists.
@@ -358,7 +358,7 @@ impl Links {
     /// Queues a frame of any other kind. It is dropped if it is too large or the queue is full.
     pub(super) fn push(&mut self, id: LinkId, kind: Kind, body: Vec<u8>) {
         let Some(link) = self.links.get_mut(&id) else { return };
-        if link.waiting_bytes() > WAITING_BYTES_MAX || body.len() > OTHER_BYTES_MAX {
+        if link.waiting_bytes() > WAITING_BYTES_MAX || body.len() > CONTROL_FRAME_BYTES_MAX {
             return;
         }
         link.others.push((kind, body));
@@ -378,7 +378,7 @@ impl Links {
         id
     }
 
-    pub(super) fn note_connection(&mut self, connection: ConnectionId, id: LinkId) {
+    pub(super) fn register_connection(&mut self, connection: ConnectionId, id: LinkId) {
         if connection.slot() >= self.by_slot.len() {
             self.by_slot.resize(connection.slot() + 1, None);
         }
@@ -412,7 +412,7 @@ impl Links {
             }
             *at > now
         });
-        for id in std::mem::take(&mut self.gone) {
+        for id in std::mem::take(&mut self.obsolete) {
             if let Some(link) = self.remove(id) {
                 close(ring, &link, id);
                 // A member that changed its address will not reply to requests sent to the old one.
@@ -482,13 +482,13 @@ impl Links {
         let (handshake, first) =
             Handshake::initiate(&self.local, self.hello, random(), target.shard);
         let link = self.links.get_mut(&id).expect("the link exists");
-        let until = now + self.carrier.connect_timeout;
-        link.state = LinkState::Handshaking(connection, Box::new(handshake), until);
+        let deadline = now + self.carrier.connect_timeout;
+        link.state = LinkState::Handshaking(connection, Box::new(handshake), deadline);
         link.proven_key = proven_key;
         link.secure = self.carrier.tls.as_ref().map(|tls| Box::new(tls.dial()));
         link.others.insert(0, (Kind::Handshake, first));
         self.queue.push(id);
-        self.note_connection(connection, id);
+        self.register_connection(connection, id);
         None
     }
 
@@ -527,8 +527,8 @@ impl Links {
             }
         };
         let claimed = handshake.claimed().filter(|it| it.cluster_id != 0);
-        if let Some(theirs) = claimed.filter(|_| self.hello.cluster_id == 0) {
-            self.heard = Some((theirs.address, Epoch(theirs.epoch)));
+        if let Some(peer_hello) = claimed.filter(|_| self.hello.cluster_id == 0) {
+            self.discovered_cluster = Some((peer_hello.address, Epoch(peer_hello.epoch)));
         }
         match step {
             Step::Send(bytes) => {
@@ -550,7 +550,7 @@ impl Links {
         peer: &Peer,
     ) -> Result<Change, String> {
         let node = self.nodes.get(&peer.id).copied();
-        self.stores_heard.extend(node.map(|node| (node, peer.hello.store)));
+        self.reported_stores.extend(node.map(|node| (node, peer.hello.store)));
         if self.revoked.contains(&peer.id) {
             return Err(Refusal::Revoked.to_string());
         }
@@ -566,7 +566,7 @@ impl Links {
         }
         let is_encrypted = self.carrier.is_encrypted(link, peer)?;
         if let Some(last) = send {
-            link.last_of_handshake = Some(last);
+            link.final_handshake_message = Some(last);
             self.queue.push(id);
         }
         let (send, receive) = match &peer.keys {
@@ -583,7 +583,7 @@ impl Links {
         link.peer = Some(peer.id);
         link.failures = 0;
         let address = link.target.map_or(link.address, |target| target.address);
-        self.link_log.forget(address);
+        self.link_log.on_connected(address);
         self.queue.push(id);
         Ok(Change::Opened(id))
     }
@@ -614,7 +614,7 @@ impl Links {
             _ => close(ring, link, id),
         }
         if let Some(node) = node {
-            *self.lost_traffic.entry(node).or_default() += std::mem::take(&mut link.traffic);
+            *self.closed_link_traffic.entry(node).or_default() += std::mem::take(&mut link.traffic);
         }
         let target = link.target;
         link.fail(now);
@@ -633,21 +633,21 @@ impl Links {
     }
 
     /// Returns the latest problem with a dialled peer.
-    pub(super) fn trouble(&self) -> Option<String> {
+    pub(super) fn last_problem(&self) -> Option<String> {
         self.link_log.latest()
     }
 
     /// Logs why a peer is unreachable.
-    pub(super) fn log_failure(&mut self, id: LinkId, why: &str) {
+    pub(super) fn log_failure(&mut self, id: LinkId, reason: &str) {
         if let Some(link) = self.links.get(&id) {
-            self.link_log.on_failure(link, why);
+            self.link_log.on_failure(link, reason);
         }
     }
 
     /// Logs why a handshake failed.
-    pub(super) fn log_refusal(&mut self, id: LinkId, why: &str) {
+    pub(super) fn log_refusal(&mut self, id: LinkId, reason: &str) {
         if let Some(link) = self.links.get(&id) {
-            self.link_log.on_refusal(link, why);
+            self.link_log.on_refusal(link, reason);
         }
     }
 

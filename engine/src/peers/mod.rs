@@ -93,7 +93,7 @@ pub(crate) struct Cluster {
     /// The pub/sub announcer, also only on the control core, and a flag that is set if it has
     /// received a peer message since it last ran.
     announcer: Option<Announcer>,
-    has_answers: bool,
+    has_announcer_input: bool,
     /// Tokens of the descriptors that the data ring has reported as ready.
     pub(crate) ready: Vec<u32>,
     /// Events on connections to other nodes.
@@ -107,7 +107,7 @@ impl Cluster {
             links,
             control: None,
             announcer,
-            has_answers: false,
+            has_announcer_input: false,
             ready: Vec::new(),
             events: Vec::new(),
         }
@@ -116,7 +116,9 @@ impl Cluster {
     /// Returns true if the announcer has work to do.
     #[inline]
     pub(crate) fn has_changes(&self, directory: &Directory) -> bool {
-        self.announcer.as_ref().is_some_and(|it| self.has_answers || it.has_changes(directory))
+        self.announcer
+            .as_ref()
+            .is_some_and(|it| self.has_announcer_input || it.has_changes(directory))
     }
 
     /// Returns the time of the next timer.

@@ -11,7 +11,7 @@ use gridkv_storage::KeyRange;
 use super::host::PeerHost;
 use super::redis_view::ReplicaCounts;
 use super::start::ClusterNode;
-use super::status::{MemberStatus, Status, why_no_member};
+use super::status::{MemberStatus, Status, non_member_reason};
 use super::{backup, calls, control, scan};
 use crate::api::handle::Handle;
 use crate::api::health::ClusterMember;
@@ -52,7 +52,7 @@ impl Cluster for Operations {
     }
 
     fn join_problem<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<Option<String>, Error>> {
-        Box::pin(handle.on_core(CONTROL_CORE, why_no_member))
+        Box::pin(handle.on_core(CONTROL_CORE, non_member_reason))
     }
 
     fn problems<'a>(
@@ -96,9 +96,9 @@ impl Cluster for Operations {
         &self,
         handle: &Handle,
         name: &dyn Fn() -> String,
-        is_over: &dyn Fn() -> bool,
+        is_cancelled: &dyn Fn() -> bool,
     ) -> Result<(), String> {
-        backup::start_staggered_snapshots(handle, name, is_over)
+        backup::start_staggered_snapshots(handle, name, is_cancelled)
     }
 
     /// Transfers this node's role as proposer to other nodes and notifies the members that it is
@@ -133,7 +133,7 @@ impl Cluster for Operations {
         let Some(cluster) = node.cluster_node() else { return };
         cluster.stop_listening();
         if is_clean {
-            cluster.note_settled();
+            cluster.record_clean_shutdown();
         }
     }
 }
@@ -160,7 +160,7 @@ fn degradations(node: &Node, status: &Status) -> Vec<String> {
 
 /// Returns one line for each dead or suspected member.
 fn unreachable_members(status: &Status) -> Vec<String> {
-    let of_member = |member: &MemberStatus| {
+    let describe_member = |member: &MemberStatus| {
         let since = member.silent_seconds.map_or_else(String::new, |seconds| {
             format!(" for {}", humantime::format_duration(Duration::from_secs(seconds)))
         });
@@ -171,5 +171,5 @@ fn unreachable_members(status: &Status) -> Vec<String> {
             _ => None,
         }
     };
-    status.members.iter().filter(|it| it.node != 0).filter_map(of_member).collect()
+    status.members.iter().filter(|it| it.node != 0).filter_map(describe_member).collect()
 }

@@ -23,7 +23,7 @@ use super::links::Links;
 use crate::runtime::state::CoreState;
 
 /// Returns the cluster state if this node is a member.
-fn state_of(core: &Core) -> Option<&ClusterState> {
+fn member_state(core: &Core) -> Option<&ClusterState> {
     core.replication.as_ref()?.state().filter(|state| state.own.is_some())
 }
 
@@ -33,8 +33,9 @@ const LINK_BYTES_MAX: usize = WAITING_BYTES_MAX / 2;
 /// Returns the link for this core's messages to a member, or `None` if the member cannot receive
 /// them.
 fn link_to(links: &mut Links, core: &Core, to: NodeId) -> Option<LinkId> {
-    let topology =
-        state_of(core).map(|state| &state.topology).filter(|it| it.version >= VERSION_PUBSUB)?;
+    let topology = member_state(core)
+        .map(|state| &state.topology)
+        .filter(|it| it.version >= VERSION_PUBSUB)?;
     let (member, (first, _)) = topology.by_node(to).zip(core.shards.ends())?;
     let shard = ShardRange::owner(first, member.shard_count).0;
     Some(links.dial(Target { node: Some(to), address: member.address, shard }))
@@ -78,11 +79,11 @@ impl PeerHost {
         else {
             return;
         };
-        let Cluster { links, announcer, has_answers, .. } = cluster;
+        let Cluster { links, announcer, has_announcer_input, .. } = cluster;
         let directory = &*node.pubsub.directory;
         counters.unsent_messages += routing.router.take_dropped_count();
         // The control core may learn of the membership before this one does.
-        let is_ready = state_of(core).is_some() || !directory.is_member();
+        let is_ready = member_state(core).is_some() || !directory.is_member();
         while is_ready && let Some((to, message)) = routing.router.poll_peer() {
             if let PeerMessage::Messages(entries) = message {
                 let is_sent = send_messages(links, core, &mut routing.router, to, entries);
@@ -92,12 +93,14 @@ impl PeerHost {
             }
         }
         if let Some(announcer) = announcer
-            && (std::mem::take(has_answers) || routing.is_due || announcer.has_changes(directory))
+            && (std::mem::take(has_announcer_input)
+                || routing.is_due
+                || announcer.has_changes(directory))
         {
             let others = |state: &ClusterState| {
                 state.alive.iter().copied().filter(|it| Some(*it) != state.own).collect()
             };
-            let alive: Option<BTreeSet<NodeId>> = state_of(core).map(others);
+            let alive: Option<BTreeSet<NodeId>> = member_state(core).map(others);
             if announcer.run_iteration(now.at, directory, alive.as_ref(), |to, message| {
                 send(links, core, to, message)
             }) {
@@ -127,16 +130,16 @@ impl PeerHost {
                 routing.router.invalidate((!has_gap).then_some(&entries));
             }
             (PeerMessage::Interest(position, topics), Some(announcer)) => {
-                let answer =
+                let reply =
                     announcer.on_interest(now.at, &node.pubsub.directory, from, position, topics);
-                if let Some(answer) = answer {
-                    send(&mut cluster.links, core, from, &answer);
+                if let Some(reply) = reply {
+                    send(&mut cluster.links, core, from, &reply);
                 }
-                cluster.has_answers = true;
+                cluster.has_announcer_input = true;
             }
-            (PeerMessage::Taken(position, is_taken), Some(announcer)) => {
-                announcer.on_taken(now.at, from, position, is_taken);
-                cluster.has_answers = true;
+            (PeerMessage::Taken(position, is_accepted), Some(announcer)) => {
+                announcer.on_taken(now.at, from, position, is_accepted);
+                cluster.has_announcer_input = true;
             }
             (_, None) => {}
         }

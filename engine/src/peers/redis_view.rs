@@ -59,10 +59,10 @@ impl Leaders {
     /// Returns the leader of a token's slot, or `None` if no replica of the slot accepts clients.
     /// If none of those replicas is reachable, returns the first.
     pub(crate) fn of(&self, token: Token) -> Option<NodeId> {
-        let takes_clients = |node: &&NodeId| {
+        let accepts_clients = |node: &&NodeId| {
             self.topology.by_node(**node).is_some_and(|member| member.clients.is_some())
         };
-        let mut replicas = self.placement.replicas(token).iter().filter(takes_clients);
+        let mut replicas = self.placement.replicas(token).iter().filter(accepts_clients);
         let first = replicas.clone().next();
         replicas.find(|node| self.heard.contains(node)).or(first).copied()
     }
@@ -97,37 +97,37 @@ impl Leaders {
     /// Counts the reachable replicas and checks if one more failure can be tolerated.
     pub(crate) fn copies(&self, quorums: Quorums) -> ReplicaCounts {
         let wanted = usize::from(self.topology.replica_count);
-        let (mut least, mut most, mut is_last) = (usize::MAX, 0, false);
+        let (mut least, mut highest, mut is_last) = (usize::MAX, 0, false);
         for (from, _) in self.runs() {
             let heard = self.placement.replicas(from).iter().filter(|it| self.heard.contains(it));
             let heard: Vec<NodeId> = heard.copied().collect();
-            (least, most) = (least.min(heard.len()), most.max(heard.len()));
+            (least, highest) = (least.min(heard.len()), highest.max(heard.len()));
             let set = self.placement.set(from);
             is_last |= heard.iter().any(|lost| {
-                let is_left = |node| node != *lost && self.heard.contains(&node);
-                !quorums.are_met(set, self.copies_min, is_left)
+                let survives = |node| node != *lost && self.heard.contains(&node);
+                !quorums.are_met(set, self.copies_min, survives)
             });
         }
-        ReplicaCounts { least, wanted, are_same: least == most, is_last }
+        ReplicaCounts { least, wanted, are_same: least == highest, is_last }
     }
 
     /// Returns this node's share of a cluster-wide key count. The shares of all leaders add up to
     /// `count`.
     pub(crate) fn part_of(&self, count: u64) -> u64 {
-        let (mut below, mut own) = (0, 0);
+        let (mut preceding_slots, mut own) = (0, 0);
         for (token, slot_count) in self.runs() {
             let leader = self.of(token);
             if leader.is_none() || leader < self.own {
-                below += u64::from(slot_count);
+                preceding_slots += u64::from(slot_count);
             } else if leader == self.own {
                 own += u64::from(slot_count);
             }
         }
-        let up_to = |slot_count: u64| {
+        let cumulative_share = |slot_count: u64| {
             let part = u128::from(count) * u128::from(slot_count) / u128::from(SLOT_COUNT);
             u64::try_from(part).expect("the share does not exceed the count")
         };
-        up_to(below + own) - up_to(below)
+        cumulative_share(preceding_slots + own) - cumulative_share(preceding_slots)
     }
 }
 
@@ -206,7 +206,7 @@ impl RedisClusterView {
             };
             indexes.insert(NodeId(member.node), redis_view.nodes.len());
             redis_view.nodes.push(Node {
-                id: long_id(member),
+                id: redis_node_id(member),
                 endpoint,
                 address: member.address.parse().expect("a member's address is valid"),
                 is_self: member.is_self,
@@ -239,11 +239,11 @@ impl RedisClusterView {
             let replicas = others.filter_map(|node| indexes.get(node).copied()).collect();
             let run = Run { first, last, master, replicas };
             match self.runs.last_mut() {
-                Some(before)
-                    if (before.master, &before.replicas) == (run.master, &run.replicas)
-                        && before.last + 1 == first =>
+                Some(previous)
+                    if (previous.master, &previous.replicas) == (run.master, &run.replicas)
+                        && previous.last + 1 == first =>
                 {
-                    before.last = last;
+                    previous.last = last;
                 }
                 _ => self.runs.push(run),
             }
@@ -263,10 +263,10 @@ impl RedisClusterView {
             indexes.get(&node).is_some_and(|index| self.nodes[*index].state == "suspect")
         };
         let is_heard = |node: NodeId| leaders.heard.contains(&node);
-        let is_sure = |node: NodeId| is_heard(node) && !is_suspected(node);
+        let is_healthy = |node: NodeId| is_heard(node) && !is_suspected(node);
         let counts = &mut self.counts;
         counts.assigned += slot_count;
-        if quorums.are_met(set, leaders.copies_min, is_sure) {
+        if quorums.are_met(set, leaders.copies_min, is_healthy) {
             counts.ok += slot_count;
         } else if quorums.are_met(set, leaders.copies_min, is_heard) {
             counts.suspected += slot_count;
@@ -282,7 +282,7 @@ impl RedisClusterView {
         for run in &self.runs {
             let ranges = masters.entry(run.master).or_default();
             match ranges.last_mut() {
-                Some(before) if before.1 + 1 == run.first => before.1 = run.last,
+                Some(previous) if previous.1 + 1 == run.first => previous.1 = run.last,
                 _ => ranges.push((run.first, run.last)),
             }
         }
@@ -304,25 +304,25 @@ impl RedisClusterView {
     /// Some clients (redis-py) assign each node the first role they see for it. Without this order
     /// they would treat most masters as replicas and send them no requests.
     pub(crate) fn shown_runs(&self) -> Vec<Run> {
-        let (mut shown, mut rest, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let (mut ordered, mut rest, mut seen) = (Vec::new(), Vec::new(), BTreeSet::new());
         for run in &self.runs {
             let mut run = run.clone();
             run.replicas.retain(|index| self.nodes[*index].is_heard);
             if seen.insert(run.master) && !run.replicas.is_empty() {
-                shown.push(Run { last: run.first, replicas: Vec::new(), ..run });
+                ordered.push(Run { last: run.first, replicas: Vec::new(), ..run });
                 run.first += 1;
             }
             if run.first <= run.last {
                 rest.push(run);
             }
         }
-        shown.append(&mut rest);
-        shown
+        ordered.append(&mut rest);
+        ordered
     }
 }
 
 /// Returns the member's identity as the 40-digit node ID that Redis tools expect.
-fn long_id(member: &MemberStatus) -> String {
+fn redis_node_id(member: &MemberStatus) -> String {
     // Pad on the right, because tools display the leading digits.
     format!("{:0<40}", member.identity)
 }
@@ -408,10 +408,15 @@ mod tests {
         let leaders = leaders(4, 1, &[1, 2, 3], &[3]);
         for slot in Slot::all() {
             let replicas = leaders.placement.replicas(slot.first());
-            let able: Vec<NodeId> = replicas.iter().copied().filter(|node| node.0 < 3).collect();
+            let eligible: Vec<NodeId> =
+                replicas.iter().copied().filter(|node| node.0 < 3).collect();
             // If no replica that accepts clients is reachable, an unreachable one is returned.
             let silent = replicas.contains(&NodeId(4)).then_some(NodeId(4));
-            assert_eq!(leaders.of(slot.first()), able.first().copied().or(silent), "slot {slot}");
+            assert_eq!(
+                leaders.of(slot.first()),
+                eligible.first().copied().or(silent),
+                "slot {slot}"
+            );
         }
         let mut token = Some(Token::MIN);
         let mut own = BTreeSet::new();

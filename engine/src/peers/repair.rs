@@ -27,10 +27,10 @@ pub(crate) async fn repair(handle: &Handle, id: u64) -> Result<RepairStatus, Err
     let state = handle.cluster_state().await?;
     let mut status = RepairStatus::default();
     for member in state.topology.present_members() {
-        let is_own = state.own == Some(member.node());
-        let problems = if !is_own && !state.alive.contains(&member.node()) {
+        let is_self = state.own == Some(member.node());
+        let problems = if !is_self && !state.alive.contains(&member.node()) {
             vec!["is unreachable".to_owned()]
-        } else if !is_own && member.version < VERSION_REPAIR {
+        } else if !is_self && member.version < VERSION_REPAIR {
             vec!["runs an older protocol; run `gridkv repair` there".to_owned()]
         } else if let Ok(CallReply::Repair(pending, problems)) =
             super::calls::call(handle, member.node(), Call::Repair(id)).await
@@ -62,7 +62,7 @@ pub(super) async fn repair_here(handle: &Handle, id: u64) -> Result<CallReply, E
 }
 
 fn describe(obstacle: Obstacle, peer: &str) -> String {
-    let why = match obstacle {
+    let cause = match obstacle {
         Obstacle::Unreachable => return format!("cannot reach {peer}"),
         Obstacle::Refused(Reason::OutOfMemory) => "its memory is full",
         Obstacle::Refused(Reason::DiskFull) => "its disk is full",
@@ -71,5 +71,5 @@ fn describe(obstacle: Obstacle, peer: &str) -> String {
             return format!("cannot complete anti-entropy with {peer}");
         }
     };
-    format!("cannot store records from {peer}: {why}")
+    format!("cannot store records from {peer}: {cause}")
 }

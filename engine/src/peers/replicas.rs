@@ -67,7 +67,7 @@ impl PeerHost {
             ReplicationOutput::CommandReply { link, entry } => {
                 cluster.links.reply_command(link, &entry);
             }
-            ReplicationOutput::Traced(span) => self.note_span(&span),
+            ReplicationOutput::Traced(span) => self.log_span(&span),
             ReplicationOutput::Filled(filled) => {
                 // If the mailbox is full, the output is emitted again later.
                 let _ = control::try_post(&self.state().node, |core| core.on_filled(filled));

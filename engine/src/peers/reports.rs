@@ -38,21 +38,21 @@ impl Reports {
     /// Returns the reports that have not expired.
     pub(crate) fn latest(&self) -> Vec<(String, Report)> {
         let reports = self.others.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_new = |(_, (at, _)): &(&String, &(Instant, Report))| at.elapsed() < REPORT_TTL;
-        reports.iter().filter(is_new).map(|(name, (_, it))| (name.clone(), it.clone())).collect()
+        let is_fresh = |(_, (at, _)): &(&String, &(Instant, Report))| at.elapsed() < REPORT_TTL;
+        reports.iter().filter(is_fresh).map(|(name, (_, it))| (name.clone(), it.clone())).collect()
     }
 }
 
 /// Requests a report from every reachable member.
 pub(crate) async fn poll_reports(handle: &Handle) -> Result<(), Error> {
     let cluster_state = handle.cluster_state().await?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let others =
         cluster_state.topology.members.iter().filter(|it| Some(it.node()) != cluster_state.own);
     let others = others.filter(|it| it.version >= VERSION_REPORTS);
     let mut reports = BTreeMap::new();
     for member in others.filter(|it| cluster_state.alive.contains(&it.node())) {
-        if begun.elapsed() > ROUND_MAX {
+        if started_at.elapsed() > ROUND_MAX {
             break;
         }
         if let Ok(CallReply::Report(report)) =
@@ -63,9 +63,9 @@ pub(crate) async fn poll_reports(handle: &Handle) -> Result<(), Error> {
     }
     let is_member =
         |name: &String| cluster_state.topology.members.iter().any(|it| it.name == *name);
-    let mut known = handle.node().reports().others.lock().unwrap_or_else(PoisonError::into_inner);
-    known.retain(|name, _| is_member(name));
-    known.extend(reports);
+    let mut cached = handle.node().reports().others.lock().unwrap_or_else(PoisonError::into_inner);
+    cached.retain(|name, _| is_member(name));
+    cached.extend(reports);
     Ok(())
 }
 

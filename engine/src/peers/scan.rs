@@ -24,9 +24,10 @@ pub(crate) async fn step(
     let quorums = handle.node().config.cluster.quorums();
     let is_led = |token| leaders.is_none_or(|leaders| leaders.is_own(token));
     let step =
-        ask(handle, |state| ReplicatedStep::by_token(state, quorums, from, budget, is_led)).await?;
+        run_step(handle, |state| ReplicatedStep::by_token(state, quorums, from, budget, is_led))
+            .await?;
     let (candidates, next) = step.finish(is_led)?;
-    Ok((existing(handle, candidates).await?, next.map(|(token, _)| token)))
+    Ok((filter_existing(handle, candidates).await?, next.map(|(token, _)| token)))
 }
 
 /// Runs one scan step in key order. Returns `None` if a node does not maintain key order.
@@ -37,25 +38,26 @@ pub(super) async fn step_range(
 ) -> Result<Option<ScanStep<Vec<u8>>>, Error> {
     let quorums = handle.node().config.cluster.quorums();
     let step =
-        ask(handle, |state| ReplicatedStep::by_key(state, quorums, range.clone(), budget)).await?;
+        run_step(handle, |state| ReplicatedStep::by_key(state, quorums, range.clone(), budget))
+            .await?;
     if step.is_unordered() {
         return Ok(None);
     }
     let (candidates, next) = step.finish(|_| true)?;
-    Ok(Some((existing(handle, candidates).await?, next.map(|(_, key)| key))))
+    Ok(Some((filter_existing(handle, candidates).await?, next.map(|(_, key)| key))))
 }
 
 /// Sends the requests of a step, and restarts the step if slots moved in the meantime.
-async fn ask(
+async fn run_step(
     handle: &Handle,
-    begin: impl Fn(ClusterState) -> ReplicatedStep,
+    new_step: impl Fn(ClusterState) -> ReplicatedStep,
 ) -> Result<ReplicatedStep, Error> {
     const ATTEMPT_COUNT: usize = 16;
     for _ in 0..ATTEMPT_COUNT {
-        let mut step = begin(handle.cluster_state().await?);
+        let mut step = new_step(handle.cluster_state().await?);
         while let Some((node, call)) = step.poll_call() {
             match super::calls::call(handle, node, call).await {
-                Ok(answer) => step.on_answer(node, answer),
+                Ok(reply) => step.on_answer(node, reply),
                 Err(Error::Interrupted) => {}
                 Err(error) => return Err(error),
             }
@@ -68,7 +70,10 @@ async fn ask(
 }
 
 /// Returns the candidate keys, dropping the doubtful ones that a read shows not to exist.
-async fn existing(handle: &Handle, candidates: Vec<Candidate>) -> Result<Vec<Vec<u8>>, Error> {
+async fn filter_existing(
+    handle: &Handle,
+    candidates: Vec<Candidate>,
+) -> Result<Vec<Vec<u8>>, Error> {
     let mut keys = Vec::new();
     for Candidate { key, is_doubtful } in candidates {
         if !is_doubtful || handle.exists(&key).await? {

@@ -62,11 +62,11 @@ impl Seeds {
     }
 
     /// Starts resolving the host names if that is due. The results are posted to the control core.
-    pub(super) fn run_iteration(&mut self, now: Instant, node: &Arc<Node>, needs_contact: bool) {
+    pub(super) fn run_iteration(&mut self, now: Instant, node: &Arc<Node>, needs_seeds: bool) {
         if self.due_at.is_none_or(|due_at| now < due_at) {
             return;
         }
-        self.due_at = Some(now + if needs_contact { INTERVAL_SEEKING } else { INTERVAL_FOUND });
+        self.due_at = Some(now + if needs_seeds { INTERVAL_SEEKING } else { INTERVAL_FOUND });
         for (index, seed) in self.seeds.iter_mut().enumerate() {
             if seed.endpoint.address().is_some() {
                 continue;
@@ -79,7 +79,7 @@ impl Seeds {
     }
 
     /// Brings the next resolution forward to the interval used while searching for peers.
-    pub(super) fn seek(&mut self, now: Instant) {
+    pub(super) fn resolve_soon(&mut self, now: Instant) {
         self.due_at = self.due_at.map(|due_at| due_at.min(now + INTERVAL_SEEKING));
     }
 
@@ -88,15 +88,15 @@ impl Seeds {
     pub(super) fn resolved(
         &mut self,
         index: usize,
-        found: Result<Vec<SocketAddr>, String>,
+        resolution: Result<Vec<SocketAddr>, String>,
     ) -> Option<Vec<SocketAddr>> {
         let seed = &mut self.seeds[index];
-        let mut addresses = match found {
+        let mut addresses = match resolution {
             Ok(addresses) if !addresses.is_empty() => addresses,
-            found => {
+            resolution => {
                 // Keep using the previous addresses.
                 if !std::mem::replace(&mut seed.is_logged, true) {
-                    let why = found.err().unwrap_or_else(|| "it has no address".to_owned());
+                    let why = resolution.err().unwrap_or_else(|| "it has no address".to_owned());
                     tracing::warn!(seed = %seed.endpoint, why, "cannot resolve seed host name");
                 }
                 return None;
@@ -137,12 +137,12 @@ fn start_resolver(index: usize, endpoint: Endpoint, node: Weak<Node>) -> Sender<
     sender
 }
 
-fn run_resolver(index: usize, endpoint: &Endpoint, node: &Weak<Node>, asked: &Receiver<()>) {
-    while asked.recv().is_ok() {
-        let found = resolve(endpoint).map_err(|error| error.to_string());
+fn run_resolver(index: usize, endpoint: &Endpoint, node: &Weak<Node>, requests: &Receiver<()>) {
+    while requests.recv().is_ok() {
+        let resolution = resolve(endpoint).map_err(|error| error.to_string());
         let Some(node) = node.upgrade() else { return };
         // If the mailbox is full, the result is dropped and the name is resolved again later.
-        control::try_post(&node, move |core| core.seed_resolved(index, found));
+        control::try_post(&node, move |core| core.seed_resolved(index, resolution));
     }
 }
 

@@ -16,7 +16,7 @@ const TARGET: &str = "gridkv::trace";
 
 impl PeerHost {
     /// Logs one span of a traced operation.
-    pub(super) fn note_span(&self, span: &Span) {
+    pub(super) fn log_span(&self, span: &Span) {
         let state =
             self.state().core.replication.as_ref().and_then(|replication| replication.state());
         let name = |node: Option<NodeId>| -> &str {
@@ -24,25 +24,30 @@ impl PeerHost {
             member.map_or("a former member", |member| &member.name)
         };
         let links = self.cluster().map(|cluster| &cluster.links);
-        let (Span { name: what, took, end, .. }, key) = (span, span.key.escape_ascii());
-        let what = match span.part {
-            SpanPart::Operation(_) => format!("{what} {end}"),
-            SpanPart::ReplicaRequest(_, node) => format!("{what} {end} by {}", name(Some(node))),
+        let (Span { name: description, took, end, .. }, key) = (span, span.key.escape_ascii());
+        let description = match span.part {
+            SpanPart::Operation(_) => format!("{description} {end}"),
+            SpanPart::ReplicaRequest(_, node) => {
+                format!("{description} {end} by {}", name(Some(node)))
+            }
             SpanPart::Served(_, link) => {
-                format!("{what} served for {}", name(links.and_then(|links| links.node_of(link))))
+                format!(
+                    "{description} served for {}",
+                    name(links.and_then(|links| links.node_of(link)))
+                )
             }
             SpanPart::Forwarded(_, node) => {
-                format!("{what} forwarded to {}, {end}", name(Some(node)))
+                format!("{description} forwarded to {}, {end}", name(Some(node)))
             }
         };
         let operation = format_args!("{:012x}", span.operation.0);
-        tracing::info!(target: TARGET, %operation, %key, ?took, "{what}");
+        tracing::info!(target: TARGET, %operation, %key, ?took, "{description}");
         #[cfg(feature = "otlp")]
         if let Some(collector) = self.state().node.extension::<crate::telemetry::otlp::Collector>()
         {
-            let ago = self.state().time().at.saturating_since(span.began);
+            let age = self.state().time().at.saturating_since(span.began);
             let own = state.and_then(|state| state.own).unwrap_or(NodeId(0));
-            collector.send(span, ago, own);
+            collector.send(span, age, own);
         }
     }
 }

@@ -85,25 +85,25 @@ impl ClusterNode {
         let options = &config.cluster;
         let (path, token_secret) = (directory.path(), directory.token_key().secret());
         let Some(bind) = options.address else {
-            check_alone(config)?;
+            check_standalone(config)?;
             return Ok(None);
         };
         check(config)?;
-        let address = announced(options, bind)?;
+        let address = advertised_address(options, bind)?;
         let identity = identity_files::load_or_create(path)
             .map_err(|error| invalid_option("data", &error.to_string()))?;
         let security = trust::security(config, &identity, path)?;
         let local = Local { identity, security, cluster: options.name.clone() };
         local.check().map_err(|error| invalid_option("cluster_name", &error.to_string()))?;
         // An in-memory store gets a new ID at each start.
-        let store = match config.is_on_disk().then(|| count_losses(path)) {
+        let store = match config.is_on_disk().then(|| losses_at_startup(path)) {
             Some(Ok(losses)) => identity_files::first_store(directory.id()).wrapping_add(losses),
             // The loss is recorded at a later start. Until then, each start uses a new store ID.
-            Some(Err(error)) if is_out_of_space(&error) => number(&random()),
+            Some(Err(error)) if is_out_of_space(&error) => first_u64(&random()),
             Some(Err(source)) => {
                 return Err(OpenError::Data { path: path.display().to_string(), source });
             }
-            None => number(&random()),
+            None => first_u64(&random()),
         };
         let run = started.as_millis();
         let hello = Hello { address, store, epoch: 0, run, cluster_id: 0 };
@@ -125,7 +125,7 @@ impl ClusterNode {
             store: AtomicU64::new(store),
         };
         if config.durability != Durability::Commit && config.is_on_disk() {
-            node.note_unsettled().map_err(|source| {
+            node.record_unsynced_writes().map_err(|source| {
                 let path = node.unsettled_file.display().to_string();
                 OpenError::Data { path, source }
             })?;
@@ -150,7 +150,7 @@ impl ClusterNode {
     /// # Errors
     ///
     /// Returns the file system error.
-    pub(crate) fn note_unsettled(&self) -> std::io::Result<()> {
+    pub(crate) fn record_unsynced_writes(&self) -> std::io::Result<()> {
         if self.unsettled_file.exists() {
             return Ok(());
         }
@@ -162,7 +162,7 @@ impl ClusterNode {
     }
 
     /// Records that all write-ahead logs are closed and synced.
-    pub(crate) fn note_settled(&self) {
+    pub(crate) fn record_clean_shutdown(&self) {
         let settled_file = self.unsettled_file.with_file_name(SETTLED_FILE);
         if let Err(error) = std::fs::rename(&self.unsettled_file, settled_file)
             && error.kind() != std::io::ErrorKind::NotFound
@@ -188,7 +188,7 @@ impl ClusterNode {
              files may be damaged. It is recovering from the other replicas, and rejoins read and consensus quorums \
              key by key"
         );
-        if let Err(error) = count_loss(self.directory()) {
+        if let Err(error) = record_loss(self.directory()) {
             tracing::error!(%error, "cannot persist the data loss; the next start will not know of it");
         }
         Some(next)
@@ -252,7 +252,7 @@ impl ClusterNode {
         dispatch::ReplicationSetup {
             config: coordinator_config(options),
             sync_log_bytes: options.sync_log_bytes,
-            seed: number(&random()),
+            seed: first_u64(&random()),
             repair_interval: options.repair_interval,
             section_slots: SECTION_SLOTS,
             move_rate: options.move_rate,
@@ -280,7 +280,7 @@ impl ClusterNode {
             run: self.hello.run,
             cluster: xxh3_64(options.name.as_bytes()),
         };
-        let swim = Swim::new(swim_config(options), swim_own, number(&random()), Instant::ZERO);
+        let swim = Swim::new(swim_config(options), swim_own, first_u64(&random()), Instant::ZERO);
         let seeds = Seeds::new(&options.join);
         let own = Own {
             member: self.member.clone(),
@@ -296,22 +296,23 @@ impl ClusterNode {
             replaces: options.replaces.clone(),
             drift_max: options.clock_drift_max,
         };
-        let kept = match std::fs::read(&self.file) {
+        let persisted = match std::fs::read(&self.file) {
             Ok(bytes) => Some(bytes),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             Err(source) => {
                 return Err(OpenError::Data { path: self.file.display().to_string(), source });
             }
         };
-        if let Some(spoken) = kept.as_deref().and_then(consensus::persisted_version)
-            && spoken > options.protocol
+        if let Some(version_in_use) = persisted.as_deref().and_then(consensus::persisted_version)
+            && version_in_use > options.protocol
         {
-            let problem = format!("the cluster already uses version {spoken} and cannot downgrade");
+            let problem =
+                format!("the cluster already uses version {version_in_use} and cannot downgrade");
             return Err(invalid_option("protocol", &problem));
         }
-        let cluster_id = number(&random()).max(1);
-        let seed = number(&random());
-        let consensus = Consensus::new(own, kept.as_deref(), cluster_id, seed, Instant::ZERO)
+        let cluster_id = first_u64(&random()).max(1);
+        let seed = first_u64(&random());
+        let consensus = Consensus::new(own, persisted.as_deref(), cluster_id, seed, Instant::ZERO)
             .map_err(|_| {
                 let path = self.file.display();
                 let problem =
@@ -348,7 +349,7 @@ fn read_losses(directory: &Path) -> std::io::Result<u64> {
 }
 
 /// Durably increments the number of data losses and returns it.
-fn count_loss(directory: &Path) -> std::io::Result<u64> {
+fn record_loss(directory: &Path) -> std::io::Result<u64> {
     let losses = read_losses(directory)? + 1;
     state_writer::write_durably(&directory.join(LOSSES_FILE), losses.to_string().as_bytes())?;
     Ok(losses)
@@ -356,16 +357,16 @@ fn count_loss(directory: &Path) -> std::io::Result<u64> {
 
 /// Returns the number of data losses, first recording one if the node was killed before its WAL was
 /// synced.
-fn count_losses(directory: &Path) -> std::io::Result<u64> {
-    let known = read_losses(directory)?;
+fn losses_at_startup(directory: &Path) -> std::io::Result<u64> {
+    let recorded = read_losses(directory)?;
     if !directory.join(UNSETTLED_FILE).exists() {
-        return Ok(known);
+        return Ok(recorded);
     }
     tracing::error!(
         "this node was killed before its WAL was synced and may have lost acknowledged writes; it \
          is recovering from the other replicas, and rejoins read and consensus quorums key by key"
     );
-    let losses = count_loss(directory)?;
+    let losses = record_loss(directory)?;
     std::fs::rename(directory.join(UNSETTLED_FILE), directory.join(SETTLED_FILE))?;
     Ok(losses)
 }
@@ -385,22 +386,22 @@ fn swim_config(options: &ClusterConfig) -> swim::Config {
 /// # Errors
 ///
 /// Returns an [`OpenError`] that names the option.
-pub(crate) fn check_alone(config: &Config) -> Result<(), OpenError> {
+pub(crate) fn check_standalone(config: &Config) -> Result<(), OpenError> {
     let options = &config.cluster;
     assert_eq!(options.address, None);
     let problem = "needs `cluster`, the address at which other nodes reach this one";
-    let given = [
+    let configured = [
         ("join", !options.join.is_empty()),
         ("bootstrap", options.bootstrap),
         ("announce", config.announce.is_some()),
         ("cluster_announce", options.announce.is_some()),
     ];
-    let given = given.into_iter().find(|(_, is_given)| *is_given);
-    given.map_or(Ok(()), |(option, _)| Err(invalid_option(option, problem)))
+    let configured = configured.into_iter().find(|(_, is_set)| *is_set);
+    configured.map_or(Ok(()), |(option, _)| Err(invalid_option(option, problem)))
 }
 
 /// Returns the address advertised to other nodes. Blocks if a host name must be resolved.
-fn announced(options: &ClusterConfig, bind: SocketAddr) -> Result<SocketAddr, OpenError> {
+fn advertised_address(options: &ClusterConfig, bind: SocketAddr) -> Result<SocketAddr, OpenError> {
     let Some(endpoint) = &options.announce else {
         if bind.ip().to_canonical().is_unspecified() {
             let problem = "other nodes cannot connect to a wildcard address; specify a reachable one \
@@ -409,13 +410,14 @@ fn announced(options: &ClusterConfig, bind: SocketAddr) -> Result<SocketAddr, Op
         }
         return Ok(bind);
     };
-    let unresolved = |why: &str| invalid_option("cluster_announce", &format!("{endpoint}: {why}"));
-    let found = resolve(endpoint).map_err(|error| unresolved(&error.to_string()))?;
-    let found = found.into_iter().filter(|it| !it.ip().to_canonical().is_unspecified());
-    let found: Vec<SocketAddr> = found.collect();
+    let unresolved =
+        |reason: &str| invalid_option("cluster_announce", &format!("{endpoint}: {reason}"));
+    let resolved = resolve(endpoint).map_err(|error| unresolved(&error.to_string()))?;
+    let resolved = resolved.into_iter().filter(|it| !it.ip().to_canonical().is_unspecified());
+    let resolved: Vec<SocketAddr> = resolved.collect();
     // A socket bound to an IPv4 address accepts only IPv4.
-    let is_fitting = |it: &&SocketAddr| it.is_ipv4() == bind.is_ipv4();
-    let address = found.iter().find(is_fitting).or_else(|| found.first());
+    let is_same_family = |it: &&SocketAddr| it.is_ipv4() == bind.is_ipv4();
+    let address = resolved.iter().find(is_same_family).or_else(|| resolved.first());
     address.copied().ok_or_else(|| unresolved("it resolves to no reachable address"))
 }
 
@@ -423,8 +425,8 @@ fn announced(options: &ClusterConfig, bind: SocketAddr) -> Result<SocketAddr, Op
 fn clients(config: &Config, listen: Option<SocketAddr>, address: SocketAddr) -> Option<Endpoint> {
     let listen = listen?;
     let host = if listen.ip().to_canonical().is_unspecified() { address.ip() } else { listen.ip() };
-    let reached = SocketAddr::new(host, listen.port());
-    Some(config.announce.clone().unwrap_or_else(|| reached.into()))
+    let reachable = SocketAddr::new(host, listen.port());
+    Some(config.announce.clone().unwrap_or_else(|| reachable.into()))
 }
 
 /// Validates options that depend on each other.
@@ -442,10 +444,10 @@ fn check(config: &Config) -> Result<(), OpenError> {
     }
     if config.eviction != Eviction::Refuse {
         let is_cache = config.retention == Retention::Cache;
-        let (option, what) =
+        let (option, description) =
             if is_cache { ("storage", "a cache") } else { ("eviction", config.eviction.name()) };
         let problem =
-            format!("{what} evicts keys that replicas would restore; use a standalone node");
+            format!("{description} evicts keys that replicas would restore; use a standalone node");
         return Err(invalid_option(option, &problem));
     }
     if options.probe_timeout * 2 > options.probe_interval {
@@ -504,7 +506,7 @@ fn member(
 }
 
 /// Returns the first eight bytes as an integer.
-fn number(bytes: &[u8; 32]) -> u64 {
+fn first_u64(bytes: &[u8; 32]) -> u64 {
     let (first, _) = bytes.split_first_chunk::<8>().expect("a digest has 32 bytes");
     u64::from_le_bytes(*first)
 }

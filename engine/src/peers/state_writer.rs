@@ -17,7 +17,7 @@ use super::control;
 use crate::runtime::node::Node;
 
 /// Retry interval while the disk is full.
-const FULL_RETRY: Duration = Duration::from_secs(1);
+const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Space preallocated for the next version of the file.
 const SPARE_BYTES: u64 = 64 << 10;
 
@@ -41,7 +41,7 @@ impl StateWriter {
     }
 
     /// Starts replacing the file's contents with `bytes`.
-    pub(super) fn keep(&mut self, node: &Arc<Node>, bytes: Vec<u8>) {
+    pub(super) fn start_write(&mut self, node: &Arc<Node>, bytes: Vec<u8>) {
         assert_eq!(
             self.state.swap(BUSY, Ordering::AcqRel),
             IDLE,
@@ -52,7 +52,7 @@ impl StateWriter {
         }
         let Some((sender, _)) = &self.thread else {
             // If the thread could not be started, write synchronously on the core.
-            let state = write_durably(&self.file, &bytes).map_or_else(failed, |()| DONE);
+            let state = write_durably(&self.file, &bytes).map_or_else(log_failure, |()| DONE);
             return self.state.store(state, Ordering::Release);
         };
         sender.send(bytes).expect("the thread waits for work");
@@ -101,10 +101,10 @@ fn start(
     thread.ok().map(|thread| (sender, thread))
 }
 
-fn run(file: &Path, work: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<Node>) {
-    while let Ok(bytes) = work.recv() {
-        let Some(done) = write(file, &bytes, work) else { return };
-        state.store(done, Ordering::Release);
+fn run(file: &Path, requests: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<Node>) {
+    while let Ok(bytes) = requests.recv() {
+        let Some(outcome) = write(file, &bytes, requests) else { return };
+        state.store(outcome, Ordering::Release);
         let Some(node) = node.upgrade() else { return };
         // If the mailbox is full, the control core is about to run anyway and polls the state
         // itself.
@@ -114,7 +114,7 @@ fn run(file: &Path, work: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<Node
 
 /// Writes the file and returns the resulting state, or `None` if the node stops first. Retries
 /// while the disk is full, which is safe because no promise is sent before it is durable.
-fn write(file: &Path, bytes: &[u8], work: &Receiver<Vec<u8>>) -> Option<u8> {
+fn write(file: &Path, bytes: &[u8], requests: &Receiver<Vec<u8>>) -> Option<u8> {
     let mut is_logged = false;
     loop {
         match write_durably(file, bytes) {
@@ -124,18 +124,20 @@ fn write(file: &Path, bytes: &[u8], work: &Receiver<Vec<u8>>) -> Option<u8> {
                     tracing::error!(%file, "the disk is full; this node cannot take part in topology changes");
                 }
                 // No new work arrives before this write completes.
-                if work.recv_timeout(FULL_RETRY) == Err(RecvTimeoutError::Disconnected) {
+                if requests.recv_timeout(DISK_FULL_RETRY_INTERVAL)
+                    == Err(RecvTimeoutError::Disconnected)
+                {
                     return None;
                 }
             }
-            written => return Some(written.map_or_else(failed, |()| DONE)),
+            output => return Some(output.map_or_else(log_failure, |()| DONE)),
         }
     }
 }
 
 /// Logs an error and returns the failed state.
 #[expect(clippy::needless_pass_by_value, reason = "passed to map_or_else")]
-fn failed(error: io::Error) -> u8 {
+fn log_failure(error: io::Error) -> u8 {
     tracing::error!(%error, "cannot persist the topology; stopping");
     FAILED
 }
@@ -150,12 +152,12 @@ fn failed(error: io::Error) -> u8 {
 /// Returns the file system error. The file is unchanged.
 pub(super) fn write_durably(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let spare = file.with_extension("tmp");
-    let mut written = OpenOptions::new().write(true).create(true).truncate(false).open(&spare)?;
-    written.write_all(bytes)?;
-    written.set_len(bytes.len() as u64)?;
+    let mut output = OpenOptions::new().write(true).create(true).truncate(false).open(&spare)?;
+    output.write_all(bytes)?;
+    output.set_len(bytes.len() as u64)?;
     // If preallocation fails, a later version may run out of space.
-    let _ = fallocate(&written, FallocateFlags::KEEP_SIZE, 0, SPARE_BYTES);
-    written.sync_all()?;
+    let _ = fallocate(&output, FallocateFlags::KEEP_SIZE, 0, SPARE_BYTES);
+    output.sync_all()?;
     if renameat_with(CWD, &spare, CWD, file, RenameFlags::EXCHANGE).is_err() {
         // There is no previous version, or the file system does not support `RENAME_EXCHANGE`.
         std::fs::rename(&spare, file)?;

@@ -212,15 +212,15 @@ impl Status {
             let leaving = leaving.filter_map(|node| cluster_state.topology.by_node(node));
             status.leaving = leaving.map(|member| member.name.clone()).collect();
             status.moving_since = control.moving_since.filter(|_| status.moving > 0);
-            for (core, known) in cores.iter().enumerate() {
-                for (node, writes, lost) in known.lags.iter().copied() {
+            for (core, observed) in cores.iter().enumerate() {
+                for (node, writes, lost) in observed.lags.iter().copied() {
                     let member = cluster_state.topology.by_node(node);
                     let id = member.map_or_else(|| node.0.to_string(), |it| it.name.clone());
                     status.lag.push(LagStatus { id, core, writes, lost });
                 }
             }
-            status.compared = status.compared_with(&cores, cluster_state);
-            status.peers = peers_of(&cores, cluster_state);
+            status.compared = status.anti_entropy_progress(&cores, cluster_state);
+            status.peers = peer_statuses(&cores, cluster_state);
         }
         Ok(status)
     }
@@ -232,7 +232,7 @@ impl Status {
         skews: &BTreeMap<NodeId, i64>,
         absence_max: u64,
     ) {
-        let seen: BTreeMap<u64, &swim::Member> =
+        let swim_members: BTreeMap<u64, &swim::Member> =
             control.members.iter().map(|member| (member.id.0, member)).collect();
         if let Some(cluster_state) = &control.cluster_state {
             let standing = match cluster_state.replica_state {
@@ -243,7 +243,7 @@ impl Status {
             };
             self.standing = if cluster_state.own.is_some() { standing } else { "joining" };
             for member in &cluster_state.topology.members {
-                let known = seen.get(&member.id);
+                let observed = swim_members.get(&member.id);
                 let silent_seconds = control.silent.get(&member.id).copied();
                 self.members.push(MemberStatus {
                     id: member.name.clone(),
@@ -253,8 +253,8 @@ impl Status {
                     clients: member.clients.as_ref().map(Endpoint::to_string),
                     zone: member.zone.clone(),
                     // A member that has not been seen since startup counts as dead.
-                    state: known.map_or("dead", |known| state_name(known.state)),
-                    incarnation: known.map_or(0, |known| known.incarnation),
+                    state: observed.map_or("dead", |observed| state_name(observed.state)),
+                    incarnation: observed.map_or(0, |observed| observed.incarnation),
                     share: cluster_state.placement.share(member.node()),
                     is_self: member.id == control.own,
                     clock_skew_ms: skews.get(&member.node()).copied(),
@@ -263,7 +263,7 @@ impl Status {
                 });
             }
         }
-        for (id, member) in seen {
+        for (id, member) in swim_members {
             let cluster_state = control.cluster_state.as_ref();
             if cluster_state
                 .is_none_or(|cluster_state| cluster_state.topology.member(member.id).is_none())
@@ -291,44 +291,47 @@ impl Status {
 
 impl Status {
     /// Aggregates the anti-entropy progress of all cores, by member.
-    fn compared_with(
+    fn anti_entropy_progress(
         &self,
         cores: &[CoreStatus],
         cluster_state: &ClusterState,
     ) -> Vec<ComparedStatus> {
         let others =
             cluster_state.topology.members.iter().filter(|it| Some(it.node()) != cluster_state.own);
-        let of_member = |member: &Member| {
-            let of_core = |core: &CoreStatus| Some((*core.compared.get(&member.node())?, core.now));
-            let known: Vec<(Compared, Instant)> = cores.iter().filter_map(of_core).collect();
+        let member_progress = |member: &Member| {
+            let core_progress =
+                |core: &CoreStatus| Some((*core.compared.get(&member.node())?, core.now));
+            let observed: Vec<(Compared, Instant)> =
+                cores.iter().filter_map(core_progress).collect();
             let age =
                 |(it, now): &(Compared, Instant)| Some(now.saturating_since(it.since?).as_secs());
-            let sum = |count: fn(&Compared) -> usize| known.iter().map(|(it, _)| count(it)).sum();
+            let sum =
+                |count: fn(&Compared) -> usize| observed.iter().map(|(it, _)| count(it)).sum();
             let (parts, compared): (usize, usize) =
                 (sum(|it| it.section_count), sum(|it| it.compared_count));
             let (waiting, scanned): (usize, usize) =
                 (sum(|it| it.waiting_count), sum(|it| it.scan_count));
-            let is_away = !cluster_state.alive.contains(&member.node());
-            let is_fed = self.lag.iter().any(|lag| lag.id == member.name && lag.writes > 0);
+            let is_unreachable = !cluster_state.alive.contains(&member.node());
+            let is_catching_up = self.lag.iter().any(|lag| lag.id == member.name && lag.writes > 0);
             let sync = match () {
-                () if is_away => "away",
-                () if is_fed => "feeding",
+                () if is_unreachable => "away",
+                () if is_catching_up => "feeding",
                 () if scanned > 0 => "scanning",
                 () if waiting > 0 || compared < parts => "comparing",
                 () => "in step",
             };
-            let seconds_ago = known.iter().filter_map(age).max();
+            let seconds_ago = observed.iter().filter_map(age).max();
             ComparedStatus { id: member.name.clone(), parts, compared, waiting, seconds_ago, sync }
         };
-        others.map(of_member).collect()
+        others.map(member_progress).collect()
     }
 }
 
 /// Aggregates the link metrics of all cores, by member.
-fn peers_of(cores: &[CoreStatus], cluster_state: &ClusterState) -> Vec<PeerStatus> {
-    let mut all = BTreeMap::<NodeId, PeerMetrics>::new();
+fn peer_statuses(cores: &[CoreStatus], cluster_state: &ClusterState) -> Vec<PeerStatus> {
+    let mut by_member = BTreeMap::<NodeId, PeerMetrics>::new();
     for (node, metrics) in cores.iter().flat_map(|core| &core.peers) {
-        *all.entry(*node).or_default() += *metrics;
+        *by_member.entry(*node).or_default() += *metrics;
     }
     let status = |(node, metrics): (NodeId, PeerMetrics)| {
         let PeerMetrics { traffic, link_count, queued_bytes, round_trip } = metrics;
@@ -337,7 +340,7 @@ fn peers_of(cores: &[CoreStatus], cluster_state: &ClusterState) -> Vec<PeerStatu
         let id = cluster_state.topology.by_node(node)?.name.clone();
         Some(PeerStatus { id, links: link_count, traffic, queued_bytes, round_trip_us })
     };
-    all.into_iter().filter_map(status).collect()
+    by_member.into_iter().filter_map(status).collect()
 }
 
 const fn state_name(state: State) -> &'static str {
@@ -387,8 +390,8 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
         .collect();
     status.skews = coordinator.skews().collect();
     status.compared = replication.compared(status.now);
-    let (whole_count, count) = replication.whole_count();
-    status.lacking = if replication.is_recovering() { count - whole_count } else { 0 };
+    let (complete_count, count) = replication.complete_count();
+    status.lacking = if replication.is_recovering() { count - complete_count } else { 0 };
     let metrics = &mut status.metrics;
     metrics.replication = coordinator.stats();
     metrics.op_count = coordinator.op_count() as u64;
@@ -435,7 +438,7 @@ fn control_status(host: &mut PeerHost) -> Option<ControlStatus> {
 }
 
 /// Returns the reason why a node that is configured for a cluster is not a member.
-pub(crate) fn why_no_member(host: &mut PeerHost) -> Option<String> {
+pub(crate) fn non_member_reason(host: &mut PeerHost) -> Option<String> {
     let control = host.cluster()?.control.as_ref()?;
     let member = &control.member;
     if let Some(refusal) = member.refusal() {
@@ -445,9 +448,9 @@ pub(crate) fn why_no_member(host: &mut PeerHost) -> Option<String> {
         return Some("listening for an existing cluster before forming one".to_owned());
     }
     let is_member = member.state().is_some_and(|state| state.own.is_some());
-    let trouble = host.cluster().and_then(|cluster| cluster.links.trouble());
-    (!is_member).then(|| match trouble {
-        Some(trouble) => format!("not a member of the cluster yet: {trouble}"),
+    let last_problem = host.cluster().and_then(|cluster| cluster.links.last_problem());
+    (!is_member).then(|| match last_problem {
+        Some(last_problem) => format!("not a member of the cluster yet: {last_problem}"),
         None => "not a member of the cluster yet".to_owned(),
     })
 }

@@ -16,23 +16,23 @@ pub(super) fn describe_changes(before: Option<&Topology>, after: &Topology) -> V
         match before.member(member.id()) {
             None if member.zone.is_empty() => changes.push(format!("{name} joins the cluster")),
             None => changes.push(format!("{name} joins the cluster in zone {}", member.zone)),
-            Some(known) if known.store != member.store => {
+            Some(previous) if previous.store != member.store => {
                 changes.push(format!("{name} has a new store and is recovering its data"));
             }
             Some(_) => {}
         }
     }
-    let is_gone = |member: &&Member| after.member(member.id()).is_none();
-    let gone = before.members.iter().filter(is_gone);
+    let is_removed = |member: &&Member| after.member(member.id()).is_none();
+    let gone = before.members.iter().filter(is_removed);
     changes.extend(gone.map(|member| format!("{} is no longer a member", member.name)));
-    let is_now = |list: fn(&Topology) -> &[u16], member: &Member| {
+    let was_added_to = |list: fn(&Topology) -> &[u16], member: &Member| {
         list(after).contains(&member.node) && !list(before).contains(&member.node)
     };
     for member in &after.members {
-        if is_now(|it| &it.leaving, member) {
+        if was_added_to(|it| &it.leaving, member) {
             changes.push(format!("{} will leave once its data has migrated", member.name));
         }
-        if is_now(|it| &it.gone, member) {
+        if was_added_to(|it| &it.gone, member) {
             changes.push(format!("{} is being removed; re-replicating its data", member.name));
         }
         if before.leaving.contains(&member.node) && !after.leaving.contains(&member.node) {
@@ -40,8 +40,8 @@ pub(super) fn describe_changes(before: Option<&Topology>, after: &Topology) -> V
         }
     }
     if before.replica_count != after.replica_count {
-        let (now, once) = (after.replica_count, before.replica_count);
-        changes.push(format!("replication factor changed from {once} to {now}"));
+        let (new_factor, old_factor) = (after.replica_count, before.replica_count);
+        changes.push(format!("replication factor changed from {old_factor} to {new_factor}"));
     }
     if before.cleared() < after.cleared() {
         changes.push("all keys were removed".to_owned());

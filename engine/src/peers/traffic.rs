@@ -36,7 +36,7 @@ impl PeerHost {
                 LinkEvent::Received(received) => self.on_link_received(now, received),
                 LinkEvent::Ended(connection) => {
                     if let Some(id) = self.links().0.of_connection(connection) {
-                        self.lose_link(now, id, "the peer closed the connection");
+                        self.fail_link(now, id, "the peer closed the connection");
                     }
                 }
                 LinkEvent::Sent => {}
@@ -45,13 +45,13 @@ impl PeerHost {
         if let Some(address) = self.links().0.duplicate_at.take() {
             // If the mailbox is full, the message is dropped and the duplicate is detected again
             // later.
-            let ask = host::message(move |host| host.probe_duplicate(address));
-            let _ = self.state().node.ports[CONTROL_CORE].try_post(ask);
+            let probe = host::message(move |host| host.probe_duplicate(address));
+            let _ = self.state().node.ports[CONTROL_CORE].try_post(probe);
         }
-        if let Some((address, epoch)) = self.links().0.heard.take() {
+        if let Some((address, epoch)) = self.links().0.discovered_cluster.take() {
             // As above: the peer reconnects.
-            let hear = host::message(move |host| host.on_cluster_discovered(address, epoch));
-            let _ = self.state().node.ports[CONTROL_CORE].try_post(hear);
+            let message = host::message(move |host| host.on_cluster_discovered(address, epoch));
+            let _ = self.state().node.ports[CONTROL_CORE].try_post(message);
         }
         for token in &ready {
             let (links, ring) = self.links();
@@ -99,9 +99,9 @@ impl PeerHost {
         });
     }
 
-    fn lose_link(&mut self, now: Now, id: LinkId, why: &str) {
+    fn fail_link(&mut self, now: Now, id: LinkId, reason: &str) {
         let (links, ring) = self.links();
-        links.log_failure(id, why);
+        links.log_failure(id, reason);
         let change = links.lose(ring, id, now.at);
         self.on_change(now, change);
     }
@@ -122,20 +122,20 @@ impl PeerHost {
         links.bytes_in += bytes.len() as u64;
         links.unauthenticated.on_heard(id);
         ring.recycle(received);
-        links.answer_sealed(id);
+        links.queue_tls_output(id);
         let read = unsealed.and_then(|()| self.read_frames(now, id, &mut reader));
         let (links, ring) = self.links();
-        if let Err(why) = read {
+        if let Err(reason) = read {
             links.refused += 1;
             let is_open = links.get(id).is_some_and(|link| link.is_open());
             if is_open {
-                return self.lose_link(now, id, &why);
+                return self.fail_link(now, id, &reason);
             }
             // A node with a different protocol version replies with its own preamble, which
             // explains the mismatch.
             let is_encrypted = links.is_encrypted();
-            let why = preamble.and_then(|it| it.difference(is_encrypted)).unwrap_or(why);
-            links.log_refusal(id, &why);
+            let reason = preamble.and_then(|it| it.difference(is_encrypted)).unwrap_or(reason);
+            links.log_refusal(id, &reason);
             let change = links.lose(ring, id, now.at);
             self.on_change(now, change);
         } else if let Some(link) = links.get(id) {
@@ -159,7 +159,7 @@ impl PeerHost {
             links.frames_in += 1;
             let Some(link) = links.get(id) else { return Ok(()) };
             if link.is_open() {
-                let count = self.take_frame(now, id, &frame)?;
+                let count = self.on_frame(now, id, &frame)?;
                 if let Some(link) = self.links().0.get(id) {
                     link.traffic.messages_in += count;
                 }
@@ -177,7 +177,7 @@ impl PeerHost {
     }
 
     /// Handles a frame from an authenticated peer. Returns the number of messages in it.
-    fn take_frame(&mut self, now: Now, id: LinkId, frame: &Frame<'_>) -> Result<u64, String> {
+    fn on_frame(&mut self, now: Now, id: LinkId, frame: &Frame<'_>) -> Result<u64, String> {
         let body = || body::read(frame.body).ok_or("frame body has an invalid length");
         let (links, _) = self.links();
         match frame.kind {
@@ -220,9 +220,9 @@ impl PeerHost {
             }
             kind @ (Kind::Consensus | Kind::Exchange | Kind::Command) => {
                 let body = body()?;
-                let taken = self.with_control(|it, context| it.take_frame(context, id, kind, body));
+                let result = self.with_control(|it, context| it.on_frame(context, id, kind, body));
                 let unexpected = "the peer sent a control message to a data core";
-                taken.unwrap_or(Err(unexpected))?;
+                result.unwrap_or(Err(unexpected))?;
                 Ok(1)
             }
         }
@@ -242,12 +242,12 @@ impl PeerHost {
             return;
         }
         let now = self.state().time();
-        let own = self.state().core.shards.ends();
+        let token_range = self.state().core.shards.ends();
         if let Some(store) = self.state().node.cluster_node().map(ClusterNode::store) {
             self.links().0.set_store(store);
         }
-        self.links().0.set_topology(&cluster_state, own);
-        self.take_token_key(cluster_state.placement.token_key());
+        self.links().0.set_topology(&cluster_state, token_range);
+        self.adopt_token_key(cluster_state.placement.token_key());
         self.drive_replication(now, |replication, shards| {
             replication.on_state(now, shards, cluster_state);
         });
@@ -257,7 +257,7 @@ impl PeerHost {
     }
 
     /// Switches to the cluster's token key. A joining node has not served any keys yet.
-    fn take_token_key(&mut self, token_key: &TokenKey) {
+    fn adopt_token_key(&mut self, token_key: &TokenKey) {
         if token_key == self.state().core.shards.token_key() {
             return;
         }

@@ -50,12 +50,12 @@ impl Carrier {
             let problem = format!("{name} requires node authentication; see `cluster_secret`");
             return Err(invalid_option("transport", &problem));
         }
-        let is_tls_wanted = match encryption {
+        let needs_tls = match encryption {
             Encryption::Optional => options.security == ClusterSecurity::Tls,
             Encryption::Tls => true,
             Encryption::Own => false,
         };
-        let tls = is_tls_wanted.then(|| nodes(&local.identity)).transpose()?;
+        let tls = needs_tls.then(|| nodes(&local.identity)).transpose()?;
         let opened = Options {
             address: bind,
             identity: local.identity.clone(),

@@ -49,9 +49,9 @@ pub(super) fn security(
     directory: &Path,
 ) -> Result<Security, OpenError> {
     let options = &config.cluster;
-    let is_open = options.address.is_some_and(|address| !address.ip().is_loopback());
+    let is_exposed = options.address.is_some_and(|address| !address.ip().is_loopback());
     if options.security == ClusterSecurity::Off {
-        if is_open {
+        if is_exposed {
             tracing::warn!(
                 "cluster_security is off: any host that can reach the cluster address can read and modify all keys"
             );
@@ -91,12 +91,12 @@ pub(super) fn security(
         let problem = "sign and tls need `cluster_secret`, `trusted_keys` or `cluster_key`";
         return Err(invalid_option("cluster_security", problem));
     }
-    if is_open && config.acl_file.is_some() {
+    if is_exposed && config.acl_file.is_some() {
         let problem = "is required: clients must authenticate, but any host that can reach the cluster address could \
                        read and modify all keys. Set `cluster_security = off` to allow this";
         return Err(invalid_option("cluster_secret", problem));
     }
-    if is_open {
+    if is_exposed {
         tracing::warn!(
             "any host that can reach the cluster address can read and modify all keys; see cluster_secret"
         );
@@ -166,14 +166,17 @@ impl ClusterNode {
     /// Builds new authentication settings. The keys and secrets can change, but not the method.
     fn reload_trust(&self, options: &ClusterConfig) -> Result<Arc<Local>, String> {
         let local = self.local();
-        let is_listing = matches!(local.security, Security::Sign(Trust::Keys(_)));
+        let uses_key_list = matches!(local.security, Security::Sign(Trust::Keys(_)));
         let is_certified = !options.cluster_key.is_empty();
-        if is_listing != options.secret.is_empty() || is_certified || !local.security.is_signing() {
+        if uses_key_list != options.secret.is_empty()
+            || is_certified
+            || !local.security.is_signing()
+        {
             return Err(
                 "the node was started with a different authentication method, or none".to_owned()
             );
         }
-        let security = if is_listing {
+        let security = if uses_key_list {
             let keys = options.trusted_keys.iter().map(|key| key.parse::<PublicKey>());
             let keys = keys.collect::<Result<Vec<_>, _>>().map_err(|error| error.to_string())?;
             if keys.is_empty() {
@@ -197,13 +200,13 @@ impl PeerHost {
         let Some(cluster) = self.peer_parts().1 else { return };
         cluster.links.trust(local);
         let Some(control) = &mut cluster.control else { return };
-        let before = std::mem::replace(&mut control.local, Arc::clone(local));
-        if local.security.has_dropped_key_from(&before.security) {
+        let previous = std::mem::replace(&mut control.local, Arc::clone(local));
+        if local.security.has_dropped_key_from(&previous.security) {
             control.seal.request_certificates();
             // Allow enough time for each member to probe every other member twice.
             let members = control.member.state().map_or(0, |state| state.topology.members.len());
             let rounds = probe_interval * u32::try_from(2 * members).expect("members are bounded");
-            control.prove_until = Some(now + rounds.max(PROOF_TIME_MIN));
+            control.proof_deadline = Some(now + rounds.max(PROOF_TIME_MIN));
         }
     }
 }
@@ -213,20 +216,20 @@ impl Control {
     /// time. Members prove it in their datagrams, so their links and the requests on them are not
     /// interrupted.
     pub(super) fn close_unproven_links(&mut self, context: &ControlContext<'_>) {
-        if self.prove_until.is_none_or(|at| context.now.at < at) {
+        if self.proof_deadline.is_none_or(|at| context.now.at < at) {
             return;
         }
-        self.prove_until = None;
+        self.proof_deadline = None;
         let proven: Arc<BTreeSet<MemberId>> = Arc::new(self.seal.certified().collect());
-        let handle = Handle::of_command(context.node);
+        let handle = Handle::for_command(context.node);
         context.tasks.spawn_detached(Priority::Background, async move {
-            let end = move |host: &mut PeerHost| {
+            let close_links = move |host: &mut PeerHost| {
                 if let Some(cluster) = host.peer_parts().1 {
-                    cluster.links.keep_only(&proven);
+                    cluster.links.retain_peers(&proven);
                 }
             };
             // This fails only if a core has stopped, which closes its links anyway.
-            let _ = handle.on_all_cores(end).await;
+            let _ = handle.on_all_cores(close_links).await;
         });
     }
 }

@@ -46,7 +46,7 @@ pub(super) fn build_core<D: Driver>(
     listeners.into_iter().for_each(|listener| ring.listen(listener));
     let open = |index| open_store(index, node, registry, data, &io);
     let mut core =
-        core_of(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
+        new_core(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
     core.shards.iter_mut().try_for_each(|shard| open_views(shard, node, &io))?;
     let now = Instant::now();
     let timings = Rc::new(LoopTimings::new(now, node.config.latency_threshold));
@@ -70,11 +70,11 @@ pub(super) fn build_core<D: Driver>(
 
 /// Opens a core's network and disk I/O, falling back to the portable runtime if allowed.
 fn open_io(id: usize, node: &Node) -> Result<(DataRing, IoPort), OpenError> {
-    let (bell, wanted) = (node.ports[id].bell(), node.config.runtime);
-    if wanted != Some(RuntimeKind::Portable) {
+    let (bell, configured) = (node.ports[id].bell(), node.config.runtime);
+    if configured != Some(RuntimeKind::Portable) {
         match cpus::check_kernel().and_then(|()| Ok(DataRing::new(&RING, Arc::clone(bell))?)) {
             Ok(ring) => return Ok((ring, IoPort::new())),
-            Err(error) if wanted.is_some() => return Err(error),
+            Err(error) if configured.is_some() => return Err(error),
             Err(_) if node.is_portable.swap(true, Ordering::Relaxed) => {}
             Err(reason) => {
                 tracing::warn!(%reason, "using epoll and disk threads, which are slower");
@@ -88,7 +88,7 @@ fn open_io(id: usize, node: &Node) -> Result<(DataRing, IoPort), OpenError> {
 }
 
 /// Creates the state machine of a core from its stores.
-fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
+fn new_core(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
     let config = &node.config;
     let shards = ShardOptions {
         token_key: node.token_keys.current().clone(),
@@ -112,8 +112,8 @@ fn core_of(id: usize, node: &Node, stores: Vec<Box<dyn Storage>>) -> Core {
             shard.set_memory_limit(config.max_memory, config.eviction);
         }
         node.recovered_bytes.fetch_add(shard.stats().memory_bytes, Ordering::Relaxed);
-        if let (Some(followed), Some(bytes)) = (&node.followed, config.change_log) {
-            shard.set_changes(followed.open(shard.index(), bytes));
+        if let (Some(change_logs), Some(bytes)) = (&node.change_logs, config.change_log) {
+            shard.set_changes(change_logs.open(shard.index(), bytes));
         }
     }
     core

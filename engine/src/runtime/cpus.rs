@@ -12,7 +12,7 @@ use crate::error::OpenError;
 const KERNEL_MIN: (u32, u32) = (6, 1);
 
 /// Kernels whose io_uring has known bugs.
-const KERNELS_BAD: [(u32, u32, u32); 2] = [(6, 1, 141), (6, 15, 4)];
+const KERNELS_WITH_BUGS: [(u32, u32, u32); 2] = [(6, 1, 141), (6, 15, 4)];
 
 /// Rejects a kernel that is too old, and warns about one with known bugs.
 pub(crate) fn check_kernel() -> Result<(), OpenError> {
@@ -21,7 +21,7 @@ pub(crate) fn check_kernel() -> Result<(), OpenError> {
     if (major, minor) < KERNEL_MIN {
         return Err(OpenError::KernelTooOld { found: release });
     }
-    if KERNELS_BAD.contains(&(major, minor, patch)) {
+    if KERNELS_WITH_BUGS.contains(&(major, minor, patch)) {
         tracing::warn!(%release, "this kernel has known io_uring bugs; upgrade it");
     }
     Ok(())
@@ -45,42 +45,42 @@ pub(crate) struct CpuClaims {
 /// of other engines, and distinct physical cores.
 pub(crate) fn choose(cores: &Cores) -> Result<CpuClaims, OpenError> {
     let allowed = allowed();
-    let refuse = |option, problem| Err(OpenError::Option { option, problem });
-    let (wanted, count) = match cores {
+    let reject = |option, problem| Err(OpenError::Option { option, problem });
+    let (candidates, count) = match cores {
         Cores::All => (allowed.clone(), allowed.len().min(quota())),
-        Cores::Count(0) => return refuse("cores", "0 requested; the minimum is 1".to_owned()),
+        Cores::Count(0) => return reject("cores", "0 requested; the minimum is 1".to_owned()),
         Cores::Count(count) if *count > allowed.len() => {
-            let known = allowed.len();
-            let problem = format!("{count} requested, but the process may use only {known}");
-            return refuse("cores", problem);
+            let available = allowed.len();
+            let problem = format!("{count} requested, but the process may use only {available}");
+            return reject("cores", problem);
         }
         Cores::Count(count) => (allowed, *count),
         Cores::Cpus(cpus) if cpus.is_empty() => {
-            return refuse("cpus", "none listed; at least one is required".to_owned());
+            return reject("cpus", "none listed; at least one is required".to_owned());
         }
         Cores::Cpus(cpus) => match cpus.iter().find(|cpu| !allowed.contains(cpu)) {
             Some(cpu) => {
-                let mut known = allowed.clone();
-                known.sort_unstable();
-                let problem = format!("the process may not use CPU {cpu}, only {known:?}");
-                return refuse("cpus", problem);
+                let mut available = allowed.clone();
+                available.sort_unstable();
+                let problem = format!("the process may not use CPU {cpu}, only {available:?}");
+                return reject("cpus", problem);
             }
             None => (cpus.clone(), cpus.len()),
         },
     };
-    Ok(claim(&wanted, count, claim_slot))
+    Ok(claim(&candidates, count, claim_slot))
 }
 
 /// Claims `count` of the CPUs: first those that no engine uses, then those with one core, and so
 /// on.
 fn claim(
-    wanted: &[usize],
+    candidates: &[usize],
     count: usize,
     take: impl Fn(usize, usize) -> Option<UnixDatagram>,
 ) -> CpuClaims {
     let (mut chosen, mut claims) = (Vec::with_capacity(count), Vec::with_capacity(count));
     for slot in 0..SLOTS_PER_CPU {
-        for cpu in wanted {
+        for cpu in candidates {
             if chosen.len() < count
                 && !chosen.contains(cpu)
                 && let Some(claim) = take(*cpu, slot)
@@ -90,12 +90,12 @@ fn claim(
             }
         }
     }
-    let others = wanted.iter().filter(|cpu| !chosen.contains(cpu)).copied();
+    let others = candidates.iter().filter(|cpu| !chosen.contains(cpu)).copied();
     let others: Vec<usize> = others.take(count - chosen.len()).collect();
     chosen.extend(others);
-    // In the order of `wanted`.
-    let place = |cpu: &usize| wanted.iter().position(|wanted| wanted == cpu);
-    chosen.sort_by_key(place);
+    // In the order of `candidates`.
+    let rank = |cpu: &usize| candidates.iter().position(|candidates| candidates == cpu);
+    chosen.sort_by_key(rank);
     CpuClaims { cpus: chosen, _claims: claims }
 }
 
@@ -116,20 +116,22 @@ fn allowed() -> Vec<usize> {
     let process = rustix::process::getpid();
     let mask = rustix::thread::sched_getaffinity(Some(process)).unwrap_or_default();
     let cpus = (0..rustix::thread::CpuSet::MAX_CPU).filter(|cpu| mask.is_set(*cpu));
-    spread(&cpus.collect::<Vec<_>>(), physical_core)
+    order_by_preference(&cpus.collect::<Vec<_>>(), physical_core)
 }
 
 /// Returns the CPU quota of the process's cgroup (v1 or v2), rounded down to whole CPUs.
 fn quota() -> usize {
     // `available_parallelism` also considers the calling thread's affinity mask, which may be
     // narrower than that of the process.
-    let ask = || {
+    let query_quota = || {
         let mask = rustix::thread::sched_getaffinity(Some(rustix::process::getpid())).ok()?;
         rustix::thread::sched_setaffinity(None, &mask).ok()?;
         std::thread::available_parallelism().ok()
     };
-    let count =
-        std::thread::Builder::new().spawn(ask).ok().and_then(|thread| thread.join().ok()?);
+    let count = std::thread::Builder::new()
+        .spawn(query_quota)
+        .ok()
+        .and_then(|thread| thread.join().ok()?);
     count.map_or(usize::MAX, usize::from)
 }
 
@@ -147,7 +149,7 @@ fn physical_core(cpu: usize) -> (usize, usize) {
 }
 
 /// Orders CPUs by preference: one per physical core first, then their hyperthread siblings.
-fn spread(cpus: &[usize], physical: impl Fn(usize) -> (usize, usize)) -> Vec<usize> {
+fn order_by_preference(cpus: &[usize], physical: impl Fn(usize) -> (usize, usize)) -> Vec<usize> {
     let mut seen = BTreeSet::new();
     let (mut first, siblings): (Vec<_>, Vec<_>) =
         cpus.iter().copied().partition(|cpu| seen.insert(physical(*cpu)));
@@ -162,9 +164,9 @@ mod tests {
     #[test]
     fn physical_cores_come_before_siblings() {
         // CPUs 0 and 1 are siblings, as are 2 and 3.
-        assert_eq!(spread(&[0, 1, 2, 3], |cpu| (0, cpu / 2)), [0, 2, 1, 3]);
-        assert_eq!(spread(&[0, 1, 2, 3], |cpu| (0, cpu)), [0, 1, 2, 3]);
-        assert_eq!(spread(&[0, 1, 2, 3], |cpu| (cpu % 2, 0)), [0, 1, 2, 3]);
+        assert_eq!(order_by_preference(&[0, 1, 2, 3], |cpu| (0, cpu / 2)), [0, 2, 1, 3]);
+        assert_eq!(order_by_preference(&[0, 1, 2, 3], |cpu| (0, cpu)), [0, 1, 2, 3]);
+        assert_eq!(order_by_preference(&[0, 1, 2, 3], |cpu| (cpu % 2, 0)), [0, 1, 2, 3]);
     }
 
     #[test]
@@ -176,7 +178,8 @@ mod tests {
 
     #[test]
     fn invalid_core_counts_are_refused_by_name() {
-        let refused = |cores| choose(&cores).map(|places| places.cpus).unwrap_err().to_string();
+        let refused =
+            |cores| choose(&cores).map(|cpu_claims| cpu_claims.cpus).unwrap_err().to_string();
         assert!(refused(Cores::Count(100_000)).starts_with("cores: 100000 requested"));
         assert!(refused(Cores::Count(0)).starts_with("cores: 0 requested"));
         assert!(refused(Cores::Cpus(vec![65_000])).starts_with("cpus: "));
@@ -185,9 +188,9 @@ mod tests {
 
     #[test]
     fn engines_prefer_unclaimed_cpus() {
-        let taken = std::cell::RefCell::new(BTreeSet::from([(0, 0), (2, 0), (2, 1)]));
+        let claimed = std::cell::RefCell::new(BTreeSet::from([(0, 0), (2, 0), (2, 1)]));
         let take = |cpu, slot| {
-            taken.borrow_mut().insert((cpu, slot)).then(|| UnixDatagram::unbound().unwrap())
+            claimed.borrow_mut().insert((cpu, slot)).then(|| UnixDatagram::unbound().unwrap())
         };
         assert_eq!(claim(&[0, 2, 1, 3], 1, take).cpus, [1]);
         assert_eq!(claim(&[0, 2, 1, 3], 2, take).cpus, [0, 3]);

@@ -48,11 +48,11 @@ impl Data {
             // The directory holds only the identity and the topology, so skip the benchmark.
             None if !config.is_on_disk() => SyncMethod::Fdatasync,
             None => {
-                let failed = |source| {
+                let data_error = |source| {
                     let path = config.data.display().to_string();
                     OpenError::Data { path, source }
                 };
-                let probed = probe(directory.path()).map_err(failed)?;
+                let probed = probe(directory.path()).map_err(data_error)?;
                 if probed.took.is_none() {
                     tracing::warn!(
                         path = %config.data.display(),

@@ -38,8 +38,8 @@ const REQUEST_COUNT_MAX: usize = 1_024;
 const DEFERRED_COUNT_MAX: usize = 1_024;
 
 /// Time allowed for work in progress to finish at shutdown, and the polling interval.
-const FINISH_LIMIT: Duration = Duration::from_secs(1);
-const FINISH_STEP: Duration = Duration::from_millis(1);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
+const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Number of index slots scanned for expired records: per tick, per chunk, and per iteration while
 /// many are expired. Every record found may have to be freed.
@@ -67,15 +67,15 @@ struct EventLoop<'a, D> {
     ended_at: Instant,
     /// The time since which the core has been idle.
     idle_since: Option<Instant>,
-    many_expired: bool,
+    has_many_expired: bool,
     /// Number of slots left to scan for the latest tick.
-    expiry_left: usize,
+    expiry_slots_left: usize,
     is_stopping: bool,
     /// State for adaptive spinning: a flag that an in-process caller was served in the latest
     /// iteration and may call again immediately, the history of whether spinning paid off, and the
     /// start of the current spin.
-    has_called: bool,
-    callers: AdaptiveSpin,
+    has_served_caller: bool,
+    caller_spin: AdaptiveSpin,
     spinning_since: Option<Instant>,
 }
 
@@ -110,11 +110,11 @@ pub(crate) async fn run(
         next_tick,
         ended_at: next_tick,
         idle_since: None,
-        many_expired: false,
-        expiry_left: 0,
+        has_many_expired: false,
+        expiry_slots_left: 0,
         is_stopping: false,
-        has_called: false,
-        callers: AdaptiveSpin::default(),
+        has_served_caller: false,
+        caller_spin: AdaptiveSpin::default(),
         spinning_since: None,
     };
     let mut wait = Wait::No;
@@ -145,18 +145,18 @@ impl<D: Driver> EventLoop<'_, D> {
         state.counters.iteration_count += 1;
         state.now = Instant::now();
         let timings = Rc::clone(&state.timings);
-        let mut submitting = Duration::ZERO;
+        let mut submit_time = Duration::ZERO;
         if wait == Wait::No {
-            submitting = state.now.saturating_duration_since(self.ended_at);
-            timings.note(Phase::Kernel, submitting);
+            submit_time = state.now.saturating_duration_since(self.ended_at);
+            timings.record(Phase::Kernel, submit_time);
         }
         let mut watch = Stopwatch::start(state.now);
         state.read_wall_clock();
         let has_served = self.driver.serve();
         watch.lap(&timings, Phase::Clients, has_served);
-        let taken = self.take_messages();
-        let has_done = self.take_done();
-        watch.lap(&timings, Phase::Mailbox, taken.count > 0 || has_done);
+        let received = self.handle_messages();
+        let has_completed = self.deliver_task_replies();
+        watch.lap(&timings, Phase::Mailbox, received.count > 0 || has_completed);
         let has_ticked = self.run_timers();
         watch.lap(&timings, Phase::Timers, has_ticked);
         // The stores run between the two cluster phases, so that peer writes are committed together
@@ -178,8 +178,8 @@ impl<D: Driver> EventLoop<'_, D> {
         let is_drained = self.is_stopping && self.driver.is_drained();
         let (state, _) = self.driver.parts();
         state.count_waits(self.ended_at);
-        if has_served || taken.count > 0 || has_done || has_run || has_progressed {
-            let busy = submitting + self.ended_at.saturating_duration_since(state.now);
+        if has_served || received.count > 0 || has_completed || has_run || has_progressed {
+            let busy = submit_time + self.ended_at.saturating_duration_since(state.now);
             state.counters.busy_nanos += u64::try_from(busy.as_nanos()).unwrap_or(0);
         }
         if is_drained
@@ -193,9 +193,9 @@ impl<D: Driver> EventLoop<'_, D> {
             || has_progressed
             || has_unposted
             || state.core.has_work()
-            || taken.has_more
-            || self.expiry_left > 0
-            || self.many_expired
+            || received.has_more
+            || self.expiry_slots_left > 0
+            || self.has_many_expired
             || state.tasks.have_completed()
             || self.driver.has_work()
             || self.has_more_for_subscribers()
@@ -246,13 +246,13 @@ impl<D: Driver> EventLoop<'_, D> {
     /// Shuts the core down cleanly. Messages posted before the node quit are still handled, and are
     /// replied to once their writes are durable. Then the stores are closed.
     fn finish(&mut self) {
-        while self.take_messages().count > 0 {}
-        let deadline = Instant::now() + FINISH_LIMIT;
-        let is_over = |event_loop: &Self| {
+        while self.handle_messages().count > 0 {}
+        let deadline = Instant::now() + FINISH_TIMEOUT;
+        let is_finished = |event_loop: &Self| {
             event_loop.driver.state().core.is_settled() && event_loop.deferred.is_empty()
         };
-        while !is_over(self) && Instant::now() < deadline {
-            self.run_iteration(Wait::AtMost(FINISH_STEP));
+        while !is_finished(self) && Instant::now() < deadline {
+            self.run_iteration(Wait::AtMost(FINISH_POLL_INTERVAL));
         }
         let (state, ring) = self.driver.parts();
         state.finish_io(ring);
@@ -316,17 +316,17 @@ impl<D: Driver> EventLoop<'_, D> {
     /// that it just served.
     fn should_spin(&mut self) -> bool {
         let now = self.driver.state().now;
-        if std::mem::take(&mut self.has_called) {
+        if std::mem::take(&mut self.has_served_caller) {
             if self.spinning_since.take().is_some() {
-                self.callers.won();
+                self.caller_spin.record_success();
             }
-            self.spinning_since = self.callers.should_attempt().then_some(now);
+            self.spinning_since = self.caller_spin.should_attempt().then_some(now);
         }
         let Some(since) = self.spinning_since else { return false };
         if now.saturating_duration_since(since) < spin::SPIN_TIME {
             return true;
         }
-        self.callers.lost();
+        self.caller_spin.record_failure();
         self.spinning_since = None;
         false
     }
@@ -365,11 +365,12 @@ impl<D: Driver> EventLoop<'_, D> {
         state.node.ports[state.id].bell().fall_asleep();
         let has_mail = self.has_mail();
         let (state, ring) = self.driver.parts();
-        let must_stay = is_busy || has_mail || ring.has_work() || state.tasks.have_completed();
-        let tasks_rest = state.tasks.rest_max();
+        let must_stay_awake =
+            is_busy || has_mail || ring.has_work() || state.tasks.have_completed();
+        let task_idle_max = state.tasks.idle_time_max();
         state.tasks.swap_shards(&mut state.core);
         let pause = async {
-            if must_stay {
+            if must_stay_awake {
                 return executor::yield_now().await;
             }
             self.activity.readable().or(self.bell.readable()).or(executor::pause(limit)).await;
@@ -377,8 +378,9 @@ impl<D: Driver> EventLoop<'_, D> {
         match &self.host {
             None => pause.await,
             Some(host) => {
-                let rest = if must_stay { Duration::ZERO } else { limit.min(tasks_rest) };
-                host.pause(rest, pause).await;
+                let idle_max =
+                    if must_stay_awake { Duration::ZERO } else { limit.min(task_idle_max) };
+                host.pause(idle_max, pause).await;
             }
         }
         let (state, ring) = self.driver.parts();
@@ -389,51 +391,51 @@ impl<D: Driver> EventLoop<'_, D> {
     }
 
     /// Handles a bounded number of messages, containing a bounded number of requests.
-    fn take_messages(&mut self) -> Drained {
-        let (mut taken, mut requests) = (0, 0);
+    fn handle_messages(&mut self) -> MailboxProgress {
+        let (mut received, mut requests) = (0, 0);
         let effort = self.driver.state().core.effort().clone();
         effort.renew();
-        let is_enough = |taken, requests| {
-            taken >= MESSAGE_COUNT_MAX || requests >= REQUEST_COUNT_MAX || effort.is_spent()
+        let is_budget_spent = |received, requests| {
+            received >= MESSAGE_COUNT_MAX || requests >= REQUEST_COUNT_MAX || effort.is_spent()
         };
-        while !is_enough(taken, requests)
+        while !is_budget_spent(received, requests)
             && !self.driver.state().core.is_full()
             && let Some(message) = self.deferred.pop_front()
         {
-            taken += 1;
+            received += 1;
             requests += request_count(&message);
-            self.take_message(message);
+            self.handle_message(message);
         }
-        while !is_enough(taken, requests) && self.may_read_mail() {
+        while !is_budget_spent(received, requests) && self.may_read_mail() {
             let Ok(message) = self.mailbox.receiver.try_recv() else { break };
-            taken += 1;
+            received += 1;
             let must_wait = self.driver.state().core.is_full() || !self.deferred.is_empty();
-            if must_wait && is_about_keys(&message) {
+            if must_wait && accesses_keys(&message) {
                 self.deferred.push_back(message);
             } else {
                 requests += request_count(&message);
-                self.take_message(message);
+                self.handle_message(message);
             }
         }
-        if taken > 0 {
+        if received > 0 {
             let state = self.driver.state();
             state.node.ports[state.id].notify_capacity();
         }
-        Drained { count: taken, has_more: is_enough(taken, requests) }
+        MailboxProgress { count: received, has_more: is_budget_spent(received, requests) }
     }
 
-    fn take_message(&mut self, message: Message) {
+    fn handle_message(&mut self, message: Message) {
         let (state, ring) = self.driver.parts();
         if state.settings.cluster.has_read_leases {
             state.mail_at = Instant::now();
         }
         match message {
             Message::Job(job) => {
-                self.has_called = true;
+                self.has_served_caller = true;
                 state.core.start(job);
             }
             Message::Items(call) => {
-                self.has_called = true;
+                self.has_served_caller = true;
                 call(state);
             }
             Message::Call(call) => call(state),
@@ -470,12 +472,12 @@ impl<D: Driver> EventLoop<'_, D> {
     }
 
     /// Delivers the replies of completed tasks. Returns true if there were any.
-    fn take_done(&mut self) -> bool {
-        let has_done = self.driver.state().tasks.have_completed();
-        if has_done {
+    fn deliver_task_replies(&mut self) -> bool {
+        let has_completed = self.driver.state().tasks.have_completed();
+        if has_completed {
             self.driver.handle(DriverEvent::TasksDone);
         }
-        has_done
+        has_completed
     }
 
     /// Runs the periodic work. Returns true if there was any.
@@ -490,24 +492,24 @@ impl<D: Driver> EventLoop<'_, D> {
                 state.node.snapshots.start_if_due(&state.node);
             }
             self.driver.handle(DriverEvent::Timer);
-            self.expiry_left = EXPIRY_BUDGET_TICK;
+            self.expiry_slots_left = EXPIRY_BUDGET_TICK;
             true
-        } else if self.expiry_left > 0 {
-            self.many_expired = false;
+        } else if self.expiry_slots_left > 0 {
+            self.has_many_expired = false;
             // Most slots have nothing to collect, so the whole budget usually fits in one
             // iteration.
             loop {
-                self.expiry_left = self.expiry_left.saturating_sub(EXPIRY_BUDGET_CHUNK);
+                self.expiry_slots_left = self.expiry_slots_left.saturating_sub(EXPIRY_BUDGET_CHUNK);
                 let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_CHUNK);
-                self.many_expired |= collected >= EXPIRY_BUDGET_CHUNK / 16;
+                self.has_many_expired |= collected >= EXPIRY_BUDGET_CHUNK / 16;
                 // Even a busy core scans one chunk per iteration, so the scan always completes.
-                if self.expiry_left == 0 || state.now.elapsed() >= EXPIRY_TIME_ITERATION {
+                if self.expiry_slots_left == 0 || state.now.elapsed() >= EXPIRY_TIME_ITERATION {
                     break true;
                 }
             }
-        } else if self.many_expired {
+        } else if self.has_many_expired {
             let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_ITERATION);
-            self.many_expired = collected >= EXPIRY_BUDGET_ITERATION / 16;
+            self.has_many_expired = collected >= EXPIRY_BUDGET_ITERATION / 16;
             true
         } else {
             false
@@ -529,7 +531,7 @@ fn spin_once(state: &CoreState) -> Wait {
 }
 
 /// The result of reading the mailbox.
-struct Drained {
+struct MailboxProgress {
     count: usize,
     has_more: bool,
 }
@@ -543,7 +545,7 @@ fn request_count(message: &Message) -> usize {
 }
 
 /// Returns true if the message accesses keys, so that its work may have to be parked.
-fn is_about_keys(message: &Message) -> bool {
+fn accesses_keys(message: &Message) -> bool {
     match message {
         Message::Job(job) => job.token().is_some(),
         Message::Mail(Mail::RequestBatch(_)) | Message::Items(_) => true,

@@ -26,7 +26,7 @@ use crate::runtime::event_loop::Alarms;
 use crate::runtime::node::Node;
 use crate::runtime::plugin::Driver;
 use crate::runtime::spin;
-use crate::runtime::startup::{CoreLaunch, leave, note_end};
+use crate::runtime::startup::{CoreLaunch, announce_stopped, log_if_panicked};
 
 /// How the host thread lets the core run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +41,8 @@ enum RunMode {
 pub(crate) struct Host {
     mode: Cell<RunMode>,
     /// How long the core may stay idle after its last iteration.
-    rest: Cell<Option<Duration>>,
-    has_ended: Cell<bool>,
+    idle_max: Cell<Option<Duration>>,
+    has_stopped: Cell<bool>,
     core: RefCell<Option<Waker>>,
     thread: RefCell<Option<Waker>>,
     /// Readable when the core has work.
@@ -55,8 +55,8 @@ impl Host {
     const fn new() -> Self {
         Self {
             mode: Cell::new(RunMode::Paused),
-            rest: Cell::new(None),
-            has_ended: Cell::new(false),
+            idle_max: Cell::new(None),
+            has_stopped: Cell::new(false),
             core: RefCell::new(None),
             thread: RefCell::new(None),
             alarm: OnceCell::new(),
@@ -72,18 +72,18 @@ impl Host {
     /// Fails if the process is out of file descriptors.
     pub(crate) fn start(&self, shard_access: ShardAccess, alarms: &Alarms) -> io::Result<()> {
         self.shard_access.set(Some(shard_access));
-        let both = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        let epoll_fd = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         for alarm in [&alarms.activity, &alarms.bell] {
-            epoll::add(&both, alarm, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
+            epoll::add(&epoll_fd, alarm, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
         }
-        assert!(self.alarm.set(both).is_ok(), "a core starts once");
+        assert!(self.alarm.set(epoll_fd).is_ok(), "a core starts once");
         Ok(())
     }
 
     /// Called after each event loop iteration. Returns when the thread grants the next one or, in
     /// continuous mode, when `wakeup` completes.
-    pub(crate) async fn pause(&self, rest: Duration, wakeup: impl Future<Output = ()>) {
-        self.rest.set(Some(rest));
+    pub(crate) async fn pause(&self, idle_max: Duration, wakeup: impl Future<Output = ()>) {
+        self.idle_max.set(Some(idle_max));
         wake(&self.thread);
         let mut wakeup = pin!(wakeup);
         std::future::poll_fn(|context| {
@@ -103,10 +103,10 @@ impl Host {
     /// Runs one event loop iteration. Returns how long the core may stay idle, or `None` if it has
     /// stopped.
     async fn run_iteration(&self) -> Option<Duration> {
-        self.rest.set(None);
+        self.idle_max.set(None);
         self.mode.set(RunMode::SingleIteration);
         wake(&self.core);
-        self.wait(|| self.rest.get()).await
+        self.wait(|| self.idle_max.get()).await
     }
 
     /// Runs the core continuously until the future completes.
@@ -119,7 +119,7 @@ impl Host {
     }
 
     /// Waits until the core has stopped.
-    async fn ended(&self) {
+    async fn wait_until_stopped(&self) {
         let never = self.wait(|| None::<()>).await;
         assert!(never.is_none());
     }
@@ -127,7 +127,7 @@ impl Host {
     /// Waits until `check` returns a value or the core has stopped.
     async fn wait<T>(&self, check: impl Fn() -> Option<T>) -> Option<T> {
         std::future::poll_fn(|context| {
-            if self.has_ended.get() {
+            if self.has_stopped.get() {
                 return Poll::Ready(None);
             }
             *self.thread.borrow_mut() = Some(context.waker().clone());
@@ -137,8 +137,8 @@ impl Host {
     }
 
     /// Called when the core has stopped.
-    fn end(&self) {
-        self.has_ended.set(true);
+    fn set_stopped(&self) {
+        self.has_stopped.set(true);
         wake(&self.thread);
     }
 }
@@ -164,7 +164,7 @@ impl Hosted {
         spin::set_core(true);
         // Do not pin the thread, because threads that it spawns would inherit the affinity.
         let Some((executor, core)) = launch.build::<D>(None, Some(Rc::clone(&host))) else {
-            leave(id, &node);
+            announce_stopped(id, &node);
             spin::set_core(false);
             return None;
         };
@@ -172,9 +172,9 @@ impl Hosted {
         let (host, node) = (Rc::clone(&hosted.host), Arc::clone(&hosted.node));
         hosted.run(async {
             let core = async move {
-                note_end(id, &core.await);
-                leave(id, &node);
-                host.end();
+                log_if_panicked(id, &core.await);
+                announce_stopped(id, &node);
+                host.set_stopped();
             };
             executor::spawn(Priority::Client, core);
             hosted.host.run_iteration().await
@@ -217,7 +217,7 @@ impl Hosted {
 
     /// Runs the core until the node has quit.
     pub(crate) fn finish(&self) {
-        self.drive_with(self.host.ended());
+        self.drive_with(self.host.wait_until_stopped());
         spin::set_core(false);
     }
 }

@@ -114,7 +114,7 @@ impl Port {
         // `set_stopped`.
         self.bell.ring();
         if self.is_stopped() {
-            self.discard();
+            self.discard_messages();
         }
         Ok(())
     }
@@ -139,14 +139,14 @@ impl Port {
             match self.try_post(message) {
                 Ok(()) => return Ok(()),
                 Err(TrySendError::Disconnected(_)) => return Err(Error::Closed),
-                Err(TrySendError::Full(back)) => message = back,
+                Err(TrySendError::Full(returned)) => message = returned,
             }
             // Register and then retry, so that capacity freed in between is not missed.
             let capacity_freed = self.capacity_freed.listen();
             match self.try_post(message) {
                 Ok(()) => return Ok(()),
                 Err(TrySendError::Disconnected(_)) => return Err(Error::Closed),
-                Err(TrySendError::Full(back)) => message = back,
+                Err(TrySendError::Full(returned)) => message = returned,
             }
             capacity_freed.await;
         }
@@ -171,11 +171,11 @@ impl Port {
     pub(crate) fn set_stopped(&self) {
         self.stopped.store(true, Ordering::Release);
         fence(Ordering::SeqCst);
-        self.discard();
+        self.discard_messages();
         self.notify_capacity();
     }
 
-    fn discard(&self) {
+    fn discard_messages(&self) {
         while self.receiver.try_recv().is_ok() {}
     }
 

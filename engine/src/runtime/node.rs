@@ -47,7 +47,7 @@ pub(crate) struct Node {
     /// The hash keys from which tokens are computed.
     pub(crate) token_keys: TokenKeys,
     /// The CPU of each core, by core index.
-    pub(crate) places: CpuClaims,
+    pub(crate) cpu_claims: CpuClaims,
     pub(crate) started_at: Instant,
     /// Resident set size in bytes once all cores had started, excluding recovered records.
     pub(crate) startup_bytes: AtomicU64,
@@ -59,7 +59,7 @@ pub(crate) struct Node {
     pub(crate) longest_value: Arc<AtomicUsize>,
     pub(crate) snapshots: Snapshots,
     /// The change logs, if the change stream is enabled.
-    pub(crate) followed: Option<ChangeLogs>,
+    pub(crate) change_logs: Option<ChangeLogs>,
     /// Read index readers by shard. Empty without `shared_reads`.
     pub(crate) index_readers: Vec<OnceLock<IndexReader>>,
     pub(crate) pubsub: PubSub,

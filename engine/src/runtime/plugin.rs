@@ -125,13 +125,13 @@ pub(crate) trait Cluster: Send + Sync {
         budget: usize,
     ) -> Pending<'a, Result<Option<ScanStep<Vec<u8>>>, Error>>;
 
-    /// Starts a scheduled snapshot on all members, unless `is_over` returns true because another
+    /// Starts a scheduled snapshot on all members, unless `should_stop` returns true because another
     /// member has already started it. Blocks the calling thread.
     fn start_scheduled_snapshot(
         &self,
         handle: &Handle,
         name: &dyn Fn() -> String,
-        is_over: &dyn Fn() -> bool,
+        should_stop: &dyn Fn() -> bool,
     ) -> Result<(), String>;
 
     /// Announces to the other members that this node is stopping. Blocks, at most until shortly

@@ -62,10 +62,10 @@ impl Routing {
 
     #[inline]
     fn has_confirmed(&self, now: Instant) -> bool {
-        let is_over = |(version, until, _): &(u64, Instant, Message)| {
-            *version <= self.router.directory().confirmed_version() || *until <= now
+        let is_ready = |(version, deadline, _): &(u64, Instant, Message)| {
+            *version <= self.router.directory().confirmed_version() || *deadline <= now
         };
-        self.unconfirmed.front().is_some_and(is_over)
+        self.unconfirmed.front().is_some_and(is_ready)
     }
 }
 
@@ -78,10 +78,10 @@ impl CoreState {
     /// Runs `call` once the other nodes know of all current subscriptions, or after
     /// `request_timeout`.
     pub(crate) fn when_confirmed<C: CallTarget>(&mut self, call: Call<C>) {
-        let until = self.now + self.settings.cluster.request_timeout;
+        let deadline = self.now + self.settings.cluster.request_timeout;
         self.routing.unconfirmed.push_back((
             self.node.pubsub.directory.interest_version(),
-            until,
+            deadline,
             C::message(call),
         ));
         self.node.announce_interest();

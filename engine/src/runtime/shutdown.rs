@@ -10,23 +10,23 @@ use crate::runtime::startup::{POLL_INTERVAL, Threads};
 
 /// Time allowed for clients to read their replies at shutdown. It also bounds the delay caused by
 /// an unresponsive core.
-const DRAIN_LIMIT: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Threads {
     /// Signals the cores to stop, and waits a bounded time for them to send their outstanding
     /// replies.
     pub(super) fn drain(&self) {
-        let deadline = Instant::now() + DRAIN_LIMIT;
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
         // Messages are handled in order, and a core must leave the cluster before it stops.
         if let Some(cluster) = self.node.cluster {
             cluster.leave(&self.node, deadline);
         }
-        let mut stale_cores: Vec<&Port> = self.node.ports.iter().collect();
-        let is_over = |port: &Port| port.is_drained() || port.is_stopped();
+        let mut unnotified_ports: Vec<&Port> = self.node.ports.iter().collect();
+        let is_finished = |port: &Port| port.is_drained() || port.is_stopped();
         loop {
             // Retry while a mailbox is full. A stopped core needs no message.
-            stale_cores.retain(|port| is_full(&port.try_post(Message::Stop)));
-            if self.node.ports.iter().all(is_over) || Instant::now() >= deadline {
+            unnotified_ports.retain(|port| is_full(&port.try_post(Message::Stop)));
+            if self.node.ports.iter().all(is_finished) || Instant::now() >= deadline {
                 return;
             }
             sleep(POLL_INTERVAL);

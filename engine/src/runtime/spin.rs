@@ -38,12 +38,12 @@ impl AdaptiveSpin {
     }
 
     /// Records that the reply arrived while spinning.
-    pub(crate) fn won(&mut self) {
+    pub(crate) fn record_success(&mut self) {
         self.score = (self.score.max(0) + 1).min(SCORE_MAX);
     }
 
     /// Records that the reply did not arrive in time.
-    pub(crate) fn lost(&mut self) {
+    pub(crate) fn record_failure(&mut self) {
         self.score = (self.score - 3).max(-1);
     }
 }
@@ -90,12 +90,12 @@ pub(crate) fn blocked<T>(call: impl FnOnce() -> T) -> T {
 /// because their requests are answered as a batch.
 pub(crate) fn wait_for<F: Future + Unpin>(
     idle: Idle,
-    mut answer: F,
+    mut reply: F,
 ) -> impl Future<Output = F::Output> {
     let mut number = None;
     let mut has_spun = matches!(idle, Idle::Park | Idle::Batch(_)) || is_core();
     std::future::poll_fn(move |context| {
-        let output = Pin::new(&mut answer).poll(context);
+        let output = Pin::new(&mut reply).poll(context);
         if output.is_ready() || has_spun {
             return output;
         }
@@ -107,30 +107,30 @@ pub(crate) fn wait_for<F: Future + Unpin>(
             return Poll::Pending;
         };
         has_spun = true;
-        let is_alone = CALL_COUNT.get() == number;
-        match is_alone.then(|| spin_for(idle, &mut answer)).flatten() {
+        let is_only_call = CALL_COUNT.get() == number;
+        match is_only_call.then(|| spin_for(idle, &mut reply)).flatten() {
             Some(output) => Poll::Ready(output),
             // Spinning replaced the waker, so register it again.
-            None => Pin::new(&mut answer).poll(context),
+            None => Pin::new(&mut reply).poll(context),
         }
     })
 }
 
 /// Polls the future for up to `SPIN_TIME`, unless adaptive spinning is backing off.
-fn spin_for<F: Future + Unpin>(idle: Idle, answer: &mut F) -> Option<F::Output> {
+fn spin_for<F: Future + Unpin>(idle: Idle, reply: &mut F) -> Option<F::Output> {
     let mut spin = SPIN.get();
     let should_attempt = idle != Idle::Auto || spin.should_attempt();
     let mut output = None;
     if should_attempt {
         let mut context = Context::from_waker(Waker::noop());
-        let started = Instant::now();
-        while output.is_none() && started.elapsed() < SPIN_TIME {
-            match Pin::new(&mut *answer).poll(&mut context) {
+        let started_at = Instant::now();
+        while output.is_none() && started_at.elapsed() < SPIN_TIME {
+            match Pin::new(&mut *reply).poll(&mut context) {
                 Poll::Ready(ready) => output = Some(ready),
                 Poll::Pending => std::hint::spin_loop(),
             }
         }
-        if output.is_some() { spin.won() } else { spin.lost() }
+        if output.is_some() { spin.record_success() } else { spin.record_failure() }
     }
     SPIN.set(spin);
     output
@@ -146,18 +146,18 @@ mod tests {
         let mut spin = AdaptiveSpin::default();
         for _ in 0..10 {
             assert!(spin.should_attempt());
-            spin.won();
+            spin.record_success();
         }
         let mut attempts = 0;
         for _ in 0..1_000 {
             if spin.should_attempt() {
                 attempts += 1;
-                spin.lost();
+                spin.record_failure();
             }
         }
         assert!((10..30).contains(&attempts), "{attempts}");
         while !spin.should_attempt() {}
-        spin.won();
+        spin.record_success();
         assert!(spin.should_attempt() && spin.should_attempt());
     }
 }

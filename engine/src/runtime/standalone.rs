@@ -66,13 +66,13 @@ impl Driver for StandaloneCore {
     fn serve(&mut self) -> bool {
         // Eviction learns of the reads that other threads have sampled.
         self.state.core.shards.iter_mut().for_each(|shard| shard.take_samples(|_| {}));
-        let mut has_any = false;
+        let mut has_completions = false;
         while let Some(event) = self.ring.next_event() {
             let Event::Completed(completed) = event else { continue };
             self.state.on_completed(completed);
-            has_any = true;
+            has_completions = true;
         }
-        has_any
+        has_completions
     }
 
     fn drain(&mut self, _: Now) {

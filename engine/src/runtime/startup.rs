@@ -47,10 +47,10 @@ use crate::telemetry::metrics::resident_bytes;
 
 /// Time allowed for a core to leave its event loop after `quit` is set. A core checks the flag in
 /// every iteration.
-const QUIT_LIMIT: Duration = Duration::from_secs(5);
+const QUIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time then allowed for a core to close its stores, since disks may be slow.
-const CLOSE_LIMIT: Duration = Duration::from_secs(60);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polling interval during shutdown.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -107,10 +107,10 @@ fn open_data(config: &Config, core_count: usize) -> Result<(Option<Arc<Data>>, u
 }
 
 /// Returns the token hash key: the cluster's, else the data directory's, else a random one.
-fn token_key(of_cluster: Option<[u8; TokenKey::BYTES]>, data: Option<&Data>) -> TokenKey {
-    let kept = of_cluster.map(TokenKey::new);
-    let own = || data.map(|data| data.directory().token_key());
-    kept.or_else(own).unwrap_or_else(|| TokenKey::new(random_secret()))
+fn token_key(cluster_secret: Option<[u8; TokenKey::BYTES]>, data: Option<&Data>) -> TokenKey {
+    let cluster_key = cluster_secret.map(TokenKey::new);
+    let directory_key = || data.map(|data| data.directory().token_key());
+    cluster_key.or_else(directory_key).unwrap_or_else(|| TokenKey::new(random_secret()))
 }
 
 /// The arguments for starting a core.
@@ -140,8 +140,8 @@ impl Threads {
         is_host: bool,
     ) -> Result<(Self, Option<Hosted>), OpenError> {
         apply_backend_retention(&mut config, &extensions.registry)?;
-        let places = cpus::choose(&config.cores)?;
-        let core_count = places.cpus.len();
+        let cpu_claims = cpus::choose(&config.cores)?;
+        let core_count = cpu_claims.cpus.len();
         let (data, shard_count) = open_data(&config, core_count)?;
         check_descriptors(core_count)?;
         let (ports, mailboxes) = ports(core_count)?;
@@ -160,12 +160,12 @@ impl Threads {
             plugin,
             extensions: plugin_state,
             cluster,
-            followed: config.change_log.map(|_| ChangeLogs::new(shard_count, core_count)),
+            change_logs: config.change_log.map(|_| ChangeLogs::new(shard_count, core_count)),
             pubsub: PubSub::new(core_count, config.cluster.address.is_some()),
             token_keys: TokenKeys::new(token_key(token_secret, data.as_deref())),
             ports,
             layout: Layout { shard_count, core_count },
-            places,
+            cpu_claims,
             started_at: Instant::now(),
             startup_bytes: AtomicU64::new(0),
             recovered_bytes: AtomicU64::new(0),
@@ -189,7 +189,7 @@ impl Threads {
         let hosted = is_host.then_some(core_count - 1);
         let mut threads = Self { node, threads: Vec::new(), hosted, data, socket_files };
         let hosted = threads.start_cores::<D>(mailboxes, &listeners, registry, services)?;
-        threads.node.note_startup();
+        threads.node.record_startup_memory();
         Ok((threads, hosted))
     }
 
@@ -202,14 +202,14 @@ impl Threads {
         services: Vec<Service>,
     ) -> Result<Option<Hosted>, OpenError> {
         let (registry, services): (_, Arc<[Service]>) = (Arc::new(registry), services.into());
-        let (started, starts) = crossbeam_channel::unbounded();
+        let (started, start_results) = crossbeam_channel::unbounded();
         let mut hosted_launch = None;
         for (id, mailbox) in mailboxes.into_iter().enumerate() {
             let listeners: io::Result<Vec<OwnedFd>> =
                 listeners.iter().map(OwnedFd::try_clone).collect();
             let launch = CoreLaunch {
                 id,
-                cpu: self.node.places.cpus[id],
+                cpu: self.node.cpu_claims.cpus[id],
                 node: Arc::clone(&self.node),
                 mailbox,
                 listeners: listeners.map_err(|error| core_error(id, &error))?,
@@ -230,7 +230,7 @@ impl Threads {
         }
         drop(started);
         let hosted = hosted_launch.and_then(Hosted::start::<D>);
-        let mut results: Vec<_> = starts.iter().collect();
+        let mut results: Vec<_> = start_results.iter().collect();
         if results.len() < self.node.ports.len() && results.iter().all(Result::is_ok) {
             let reason = "a core panicked".to_owned();
             results.push(Err(OpenError::Core { core: 0, reason }));
@@ -274,13 +274,13 @@ impl Threads {
         self.quit();
         let quit_at = Instant::now();
         let mut hung = Vec::new();
-        let wait_for = |core: usize, has_ended: &dyn Fn() -> bool| {
+        let wait_for = |core: usize, has_stopped: &dyn Fn() -> bool| {
             let port = &self.node.ports[core];
-            let limit = || if port.is_closing() { CLOSE_LIMIT } else { QUIT_LIMIT };
-            while !has_ended() && quit_at.elapsed() < limit() {
+            let limit = || if port.is_closing() { CLOSE_TIMEOUT } else { QUIT_TIMEOUT };
+            while !has_stopped() && quit_at.elapsed() < limit() {
                 std::thread::sleep(POLL_INTERVAL);
             }
-            has_ended()
+            has_stopped()
         };
         if let Some(core) = self.hosted.take()
             && !wait_for(core, &|| self.node.ports[core].is_stopped())
@@ -296,8 +296,8 @@ impl Threads {
                 panicked.push(core);
             }
         }
-        if let Some(followed) = &self.node.followed {
-            followed.end();
+        if let Some(change_logs) = &self.node.change_logs {
+            change_logs.end();
         }
         self.node.snapshots.finish_uploads();
         if hung.is_empty() {
@@ -329,14 +329,14 @@ fn run_core<D: Driver>(launch: CoreLaunch) {
     let cpu = node.config.is_pinned.then_some(launch.cpu);
     spin::set_core(true);
     if let Some((executor, core)) = launch.build::<D>(cpu, None) {
-        note_end(id, &executor.run(core));
+        log_if_panicked(id, &executor.run(core));
     }
-    leave(id, &node);
+    announce_stopped(id, &node);
 }
 
 /// Logs an error if a core ended with a panic.
-pub(crate) fn note_end(core: usize, ended: &std::thread::Result<()>) {
-    if ended.is_err() {
+pub(crate) fn log_if_panicked(core: usize, outcome: &std::thread::Result<()>) {
+    if outcome.is_err() {
         tracing::error!(core, "a core panicked and has stopped; the other cores keep running");
     }
 }
@@ -358,10 +358,10 @@ impl CoreLaunch {
         match built {
             Ok((executor, core)) => {
                 let run = async move {
-                    let (sender, ended) = oneshot::async_channel();
+                    let (sender, outcome) = oneshot::async_channel();
                     let core = Box::pin(drive_core(core, mailbox, host, node, services, started));
                     executor::spawn(Priority::Client, async { drop(sender.send(core.await)) });
-                    ended.await.unwrap_or_else(|error| Err(Box::new(error)))
+                    outcome.await.unwrap_or_else(|error| Err(Box::new(error)))
                 };
                 Some((executor, run))
             }
@@ -376,7 +376,7 @@ impl CoreLaunch {
 /// Spawns the application's tasks on a core.
 fn start_services(state: &CoreState, node: &Arc<Node>, services: &[Service]) {
     for service in services {
-        let task = service(Local::new(Handle::of_command(node), state.shard_access()));
+        let task = service(Local::new(Handle::for_command(node), state.shard_access()));
         let id = state.id;
         state.tasks.spawn_service(async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err() {
@@ -422,14 +422,14 @@ async fn drive_core(
 }
 
 /// Announces that a core has stopped. Retries for cores with full mailboxes until the node quits.
-pub(crate) fn leave(id: usize, node: &Node) {
+pub(crate) fn announce_stopped(id: usize, node: &Node) {
     node.ports[id].set_stopped();
     node.core_stops.notify(usize::MAX);
     let others = node.ports.iter().enumerate().filter(|(other, _)| *other != id);
-    let mut stale_cores: Vec<&Port> = others.map(|(_, port)| port).collect();
-    while !stale_cores.is_empty() && !node.quit.load(Ordering::Acquire) {
-        stale_cores.retain(|port| is_full(&port.try_post(Message::CoreStopped(id))));
-        if !stale_cores.is_empty() {
+    let mut unnotified_ports: Vec<&Port> = others.map(|(_, port)| port).collect();
+    while !unnotified_ports.is_empty() && !node.quit.load(Ordering::Acquire) {
+        unnotified_ports.retain(|port| is_full(&port.try_post(Message::CoreStopped(id))));
+        if !unnotified_ports.is_empty() {
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -447,7 +447,7 @@ fn core_error(core: usize, error: &dyn std::error::Error) -> OpenError {
 
 impl Node {
     /// Records the memory in use once all cores have started.
-    fn note_startup(&self) {
+    fn record_startup_memory(&self) {
         let recovered_bytes = self.recovered_bytes.load(Ordering::Relaxed);
         let startup_bytes = resident_bytes().saturating_sub(recovered_bytes);
         self.startup_bytes.store(startup_bytes, Ordering::Relaxed);

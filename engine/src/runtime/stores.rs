@@ -27,14 +27,14 @@ impl CoreState {
 
     /// Publishes to the change stream the new changes that a crash can no longer undo.
     pub(crate) fn publish_changes(&mut self) {
-        if let Some(followed) = &self.node.followed {
+        if let Some(change_logs) = &self.node.change_logs {
             // Visit every shard, because each has its own change log.
-            let shown =
+            let published =
                 self.core.shards.iter_mut().filter_map(|it| it.publish_changes().then_some(()));
-            if shown.count() > 0 {
-                followed.announce();
+            if published.count() > 0 {
+                change_logs.announce();
                 let node = &self.node;
-                followed.cores().for_each(|core| node.ports[core].bell().ring());
+                change_logs.cores().for_each(|core| node.ports[core].bell().ring());
             }
         }
     }

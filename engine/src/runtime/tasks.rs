@@ -47,13 +47,13 @@ thread_local! {
 ///
 /// [`Error::OnCore`] if the task does not yield.
 pub(crate) fn check_yielding() -> impl Future<Output = Result<(), Error>> {
-    let (step, mut is_polled, mut since) = (STEP_COUNT.get(), false, None);
+    let (step, mut is_polled, mut blocked_since) = (STEP_COUNT.get(), false, None);
     std::future::poll_fn(move |context| {
         if !IS_IN_STEP.get() || STEP_COUNT.get() != step {
             return Poll::Ready(Ok(()));
         }
         if std::mem::replace(&mut is_polled, true)
-            && since.get_or_insert_with(Instant::now).elapsed() > BLOCKED_AFTER
+            && blocked_since.get_or_insert_with(Instant::now).elapsed() > BLOCKED_AFTER
         {
             return Poll::Ready(Err(Error::OnCore));
         }
@@ -70,16 +70,16 @@ fn timed<T>(
 ) -> impl Future<Output = T> + 'static {
     let mut task = Box::pin(task);
     std::future::poll_fn(move |context| {
-        let before = Instant::now();
+        let started_at = Instant::now();
         let polled = task.as_mut().poll(context);
-        let took = before.elapsed();
-        timings.note(Phase::Tasks, took);
+        let took = started_at.elapsed();
+        timings.record(Phase::Tasks, took);
         if took > STEP_MAX {
             let name = name.unwrap_or("background");
             tracing::warn!(name, ?took, "a task did not yield and delayed all clients of its core");
         }
         if let Some(name) = name {
-            timings.note_command(name, took);
+            timings.record_command(name, took);
         }
         polled
     })
@@ -89,7 +89,7 @@ fn timed<T>(
 pub(crate) struct Tasks {
     running: Cell<usize>,
     panicked: Cell<bool>,
-    done: RefCell<Vec<(ReplySlot, Pieces)>>,
+    completed: RefCell<Vec<(ReplySlot, Pieces)>>,
     bell: Arc<Doorbell>,
     timings: Rc<LoopTimings>,
     /// The core's shards, while tasks run.
@@ -105,7 +105,7 @@ impl Tasks {
         Self {
             running: Cell::new(0),
             panicked: Cell::new(false),
-            done: RefCell::new(Vec::new()),
+            completed: RefCell::new(Vec::new()),
             bell,
             timings,
             lent: RefCell::default(),
@@ -115,7 +115,7 @@ impl Tasks {
     }
 
     /// Registers a new task, so that the executor keeps running.
-    fn begin(self: &Rc<Self>) {
+    fn register_task(self: &Rc<Self>) {
         if self.running.replace(self.running.get() + 1) == 0 {
             let tasks = Rc::clone(self);
             executor::on_tasks(move || tasks.are_running());
@@ -161,13 +161,13 @@ impl Tasks {
 
     /// Returns the maximum time that a host thread may go without running the executor. The host
     /// thread itself counts as one task.
-    pub(crate) fn rest_max(&self) -> Duration {
+    pub(crate) fn idle_time_max(&self) -> Duration {
         if self.running.get() > 1 { POLL_INTERVAL_MAX } else { Duration::MAX }
     }
 
     /// Returns true if a completed task has a reply or has panicked.
     pub(crate) fn have_completed(&self) -> bool {
-        !self.done.borrow().is_empty() || self.panicked.get()
+        !self.completed.borrow().is_empty() || self.panicked.get()
     }
 }
 
@@ -186,12 +186,12 @@ impl Tasks {
         name: &'static str,
         command: impl Future<Output = Pieces> + 'static,
     ) {
-        self.begin();
+        self.register_task();
         let command = timed(Rc::clone(&self.timings), Some(name), command);
         let tasks = Rc::clone(self);
         let task = async move {
             match Self::catch_panic(command).await {
-                Ok(reply) => tasks.done.borrow_mut().push((reply_slot, reply)),
+                Ok(reply) => tasks.completed.borrow_mut().push((reply_slot, reply)),
                 // The event loop sees the flag and stops the core.
                 Err(_) => tasks.panicked.set(true),
             }
@@ -207,7 +207,7 @@ impl Tasks {
         priority: Priority,
         work: impl Future<Output = ()> + 'static,
     ) {
-        self.begin();
+        self.register_task();
         let work = timed(Rc::clone(&self.timings), None, work);
         let tasks = Rc::clone(self);
         let task = async move {
@@ -227,7 +227,7 @@ impl Tasks {
     /// Panics if a task has panicked, so that the core stops as it would after its own panic.
     pub(crate) fn take_done(&self) -> Vec<(ReplySlot, Pieces)> {
         assert!(!self.panicked.get(), "a command panicked");
-        self.done.take()
+        self.completed.take()
     }
 }
 
@@ -236,7 +236,7 @@ struct Running(Rc<Tasks>);
 
 impl Running {
     fn new(tasks: &Rc<Tasks>) -> Self {
-        tasks.begin();
+        tasks.register_task();
         Self(Rc::clone(tasks))
     }
 }

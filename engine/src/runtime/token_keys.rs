@@ -10,20 +10,20 @@ use std::sync::OnceLock;
 use gridkv_cluster::TokenKey;
 
 pub(crate) struct TokenKeys {
-    first: TokenKey,
+    initial: TokenKey,
     joined: OnceLock<TokenKey>,
 }
 
 impl TokenKeys {
-    /// Creates the keys for a node that starts with `first`.
-    pub(crate) const fn new(first: TokenKey) -> Self {
-        Self { first, joined: OnceLock::new() }
+    /// Creates the keys for a node that starts with `initial`.
+    pub(crate) const fn new(initial: TokenKey) -> Self {
+        Self { initial, joined: OnceLock::new() }
     }
 
     /// Returns the key in use.
     #[inline]
     pub(crate) fn current(&self) -> &TokenKey {
-        self.joined.get().unwrap_or(&self.first)
+        self.joined.get().unwrap_or(&self.initial)
     }
 }
 
@@ -31,7 +31,7 @@ impl TokenKeys {
 impl TokenKeys {
     /// Sets the key of the cluster that the node has joined.
     pub(crate) fn join(&self, key: &TokenKey) {
-        if *key != self.first {
+        if *key != self.initial {
             let joined = self.joined.get_or_init(|| key.clone());
             assert!(joined == key, "a node joins only one cluster in its lifetime");
         }

@@ -39,7 +39,7 @@ impl Server {
     ) {
         let listener = &state.shared.client_listeners[listener];
         let is_secure = listener.is_secure;
-        let say = |text: &[u8]| {
+        let reject = |text: &[u8]| {
             // A new socket has buffer space for one line. If the write fails, the client just sees
             // the connection close.
             let _ = if is_secure { Ok(0) } else { rustix::io::write(&socket, text) };
@@ -48,19 +48,19 @@ impl Server {
         let core = core_for_new_client(state);
         let Some(core) = core.filter(|_| !self.is_stopping) else {
             state.base.counters.connections_rejected += 1;
-            return say(b"-ERR max number of clients reached\r\n");
+            return reject(b"-ERR max number of clients reached\r\n");
         };
         let Some(address) = peer_address(&socket, &listener.address) else { return };
         let is_local = address.ip().to_canonical().is_loopback();
-        let is_known =
+        let has_client_certificate =
             is_secure && state.settings.tls.client_certificates == ClientCertificates::Required;
         if !is_local
-            && !is_known
+            && !has_client_certificate
             && state.settings.is_protected
             && state.shared.users.allow_anonymous()
         {
             state.base.counters.connections_rejected += 1;
-            return say(PROTECTED);
+            return reject(PROTECTED);
         }
         let loads = &state.shared.loads;
         loads[core].add_client();

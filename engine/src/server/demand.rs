@@ -14,7 +14,7 @@ const COUNT_MIN: u32 = 4;
 
 /// The number of recently active clients and their request rate.
 pub(crate) struct Demand {
-    begun_at: Instant,
+    window_start: Instant,
     /// One bit per active client. With more than 64 clients, bits are shared.
     clients: u64,
     receive_count: u32,
@@ -24,20 +24,20 @@ pub(crate) struct Demand {
 
 impl Demand {
     pub(super) const fn new(now: Instant) -> Self {
-        Self { begun_at: now, clients: 0, receive_count: 0, batch_count: 0 }
+        Self { window_start: now, clients: 0, receive_count: 0, batch_count: 0 }
     }
 
     /// Counts a receive on the connection in `slot`.
-    pub(super) const fn note(&mut self, slot: usize) {
+    pub(super) const fn record(&mut self, slot: usize) {
         self.clients |= 1 << (slot % u64::BITS as usize);
         self.receive_count = self.receive_count.saturating_add(1);
     }
 
-    /// Returns the number of receives to wait for within `within`, or `None` to wake on the first.
-    pub(crate) fn batch_count(&mut self, now: Instant, within: Duration) -> Option<u32> {
-        let took = now.saturating_duration_since(self.begun_at);
-        if took >= WINDOW {
-            let expected = within.div_duration_f32(took) * self.receive_count as f32;
+    /// Returns the number of receives to wait for within `wait_max`, or `None` to wake on the first.
+    pub(crate) fn batch_count(&mut self, now: Instant, wait_max: Duration) -> Option<u32> {
+        let elapsed = now.saturating_duration_since(self.window_start);
+        if elapsed >= WINDOW {
+            let expected = wait_max.div_duration_f32(elapsed) * self.receive_count as f32;
             // Requests arrive in bursts, so twice the mean is often reached. Wait for at most half
             // of the clients, so the others keep going.
             let batch_count = ((2.0 * expected) as u32).min(self.clients.count_ones() / 2);
@@ -51,7 +51,7 @@ impl Demand {
 mod tests {
     use super::*;
 
-    const WITHIN: Duration = Duration::from_micros(100);
+    const WAIT_MAX: Duration = Duration::from_micros(100);
 
     #[test]
     fn batch_needs_many_clients_and_many_requests() {
@@ -65,14 +65,14 @@ mod tests {
         ] {
             let start = Instant::now();
             let mut demand = Demand::new(start);
-            (0..receive_count).for_each(|number| demand.note(number % client_count));
+            (0..receive_count).for_each(|number| demand.record(number % client_count));
             let now = start + WINDOW * millis;
             assert_eq!(
-                demand.batch_count(now, WITHIN),
+                demand.batch_count(now, WAIT_MAX),
                 expected,
                 "{client_count}, {receive_count}"
             );
-            assert_eq!(demand.batch_count(now + WINDOW, WITHIN), None, "after a quiet window");
+            assert_eq!(demand.batch_count(now + WINDOW, WAIT_MAX), None, "after a quiet window");
         }
     }
 }

@@ -70,7 +70,7 @@ impl Driver for ServerCore {
         let unread = Unread::default();
         let state = ServerState {
             shared: shared.expect("the server plugin has opened the node"),
-            kept: ClientMemory::default(),
+            client_memory: ClientMemory::default(),
             unread: unread.clone(),
             cluster,
             paused: None,
@@ -259,14 +259,17 @@ impl ServerCore {
 
     /// Posts messages and invalidations to the cores of their subscribers.
     fn route_to_cores(&mut self) {
-        let (CoreState { id, node, routing, .. }, mut own) = (&mut self.state.base, None);
+        let (CoreState { id, node, routing, .. }, mut local_delivery) =
+            (&mut self.state.base, None);
         routing.router.post(|core, delivery| {
             if core == *id {
-                return own.replace(delivery);
+                return local_delivery.replace(delivery);
             }
             post_or_return(&node.ports[core], delivery).filter(|_| !node.ports[core].is_stopped())
         });
-        own.into_iter().for_each(|delivery| self.server.on_delivery(&mut self.state, delivery));
+        local_delivery
+            .into_iter()
+            .for_each(|delivery| self.server.on_delivery(&mut self.state, delivery));
     }
 
     pub(crate) fn reset_stats(&mut self) {

@@ -50,9 +50,9 @@ mod tests {
     fn copied(len: usize, announced_len: impl Fn(usize) -> usize) -> usize {
         let (mut input, mut copied) = (CHUNK.to_vec(), 0);
         while input.len() < len {
-            let (before, reserved) = (input.len(), input.capacity());
-            append(&mut input, &CHUNK, announced_len(before));
-            copied += if input.capacity() == reserved { 0 } else { before };
+            let (previous_len, reserved) = (input.len(), input.capacity());
+            append(&mut input, &CHUNK, announced_len(previous_len));
+            copied += if input.capacity() == reserved { 0 } else { previous_len };
             assert!(input.capacity() <= 8 * input.len(), "capacity grows with the input");
             input = rest_of(input, 0);
         }

@@ -119,8 +119,8 @@ fn write_request_histograms(out: &mut String, request_stats: &RequestStats) {
 fn write_sizes(out: &mut String, name: &str, help: &str, sizes: &Sizes) {
     let _ = writeln!(out, "# HELP gridkv_{name} {help}\n# TYPE gridkv_{name} histogram");
     let mut count = 0;
-    for (bits, own) in sizes.counts.iter().enumerate() {
-        count += own;
+    for (bits, bucket_count) in sizes.counts.iter().enumerate() {
+        count += bucket_count;
         // Buckets from 64 bytes to 16 MiB, in steps of a factor of four.
         if (6..=24).contains(&bits) && bits % 2 == 0 {
             let bound = (1_u64 << bits) - 1;
@@ -133,16 +133,16 @@ fn write_sizes(out: &mut String, name: &str, help: &str, sizes: &Sizes) {
 
 /// Returns the peak resident set size of the process in bytes, or 0 if it is unavailable.
 pub(crate) fn peak_resident_bytes() -> u64 {
-    kibibytes("/proc/self/status", "VmHWM:")
+    read_proc_bytes("/proc/self/status", "VmHWM:")
 }
 
 /// Returns the machine's total memory in bytes, or 0 if it is unavailable.
 pub(crate) fn total_memory_bytes() -> u64 {
-    kibibytes("/proc/meminfo", "MemTotal:")
+    read_proc_bytes("/proc/meminfo", "MemTotal:")
 }
 
 /// Reads the KiB value of the line `name` in a `/proc` file, and returns it in bytes.
-fn kibibytes(file: &str, name: &str) -> u64 {
+fn read_proc_bytes(file: &str, name: &str) -> u64 {
     let text = std::fs::read_to_string(file).unwrap_or_default();
     let line = text.lines().find_map(|line| line.strip_prefix(name));
     let number = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());

@@ -118,7 +118,7 @@ impl Server {
             accepted: VecDeque::new(),
             handshakes: VecDeque::new(),
             input_bytes: 0,
-            unauthenticated: pre_auth::none(),
+            unauthenticated: pre_auth::empty_set(),
             pre_auth_bytes: 0,
             unread,
             was_full: false,
@@ -161,7 +161,7 @@ impl Server {
             && let Some(event) = self.ring.next_event()
         {
             has_served = true;
-            let Some(event) = Self::pass_on(state, event) else { continue };
+            let Some(event) = Self::route_peer_event(state, event) else { continue };
             match event {
                 Event::Received(received) => self.on_received(state, received),
                 Event::Sent(id, buffer) => self.on_sent(state, id, buffer),
@@ -195,7 +195,7 @@ impl Server {
     }
 
     /// Forwards events on peer connections to the cluster, and returns all others.
-    fn pass_on(state: &mut ServerState, event: Event) -> Option<Event> {
+    fn route_peer_event(state: &mut ServerState, event: Event) -> Option<Event> {
         let Some(cluster) = &mut state.cluster else { return Some(event) };
         let connection = match &event {
             Event::Received(received) => received.connection,
@@ -256,23 +256,23 @@ impl Server {
         let bytes = self.ring.bytes(&received);
         state.counters.input_bytes += bytes.len() as u64;
         session.client.active_at = state.now;
-        self.demand.note(id.slot());
+        self.demand.record(id.slot());
         session.replies.lend(&mut self.pool);
-        let before = session.input.len();
+        let previous_len = session.input.len();
         let pause = if session.is_handshaking() {
             session.input.extend_from_slice(bytes);
             Pause::Input
         } else {
-            let plain = session.unseal(bytes);
-            serve_input(state, &mut session, &plain)
+            let plaintext = session.unseal(bytes);
+            serve_input(state, &mut session, &plaintext)
         };
         self.ring.recycle(received);
-        self.end_intake(session, before, pause);
+        self.finish_receive(session, previous_len, pause);
     }
 
     /// Accounts for a session's buffered input after a receive, and puts the session back.
-    fn end_intake(&mut self, mut session: Box<Session>, before: usize, pause: Pause) {
-        self.input_bytes = self.input_bytes - before + session.input.len();
+    fn finish_receive(&mut self, mut session: Box<Session>, previous_len: usize, pause: Pause) {
+        self.input_bytes = self.input_bytes - previous_len + session.input.len();
         self.queue_handshake(&mut session);
         let (id, has_hung_up) = (session.connection, session.has_hung_up());
         self.settle(session, pause);
@@ -360,13 +360,13 @@ impl Server {
         }
         if !session.replies.has_output() {
             if session.is_finished() {
-                self.wind_down(state, session);
+                self.advance_close(state, session);
             }
             return None;
         }
         let output = take_output(state, session);
         if output.is_empty() {
-            hold_back(state, session);
+            register_wal_wait(state, session);
             return None;
         }
         state.counters.output_bytes += output.len() as u64;
@@ -382,7 +382,7 @@ impl Server {
     }
 
     /// Advances the shutdown of a closing connection whose replies have all been sent.
-    fn wind_down(&mut self, state: &ServerState, session: &mut Session) {
+    fn advance_close(&mut self, state: &ServerState, session: &mut Session) {
         let id = session.connection;
         match session.phase {
             Phase::Serving if session.input_ended && session.input.is_empty() => {
@@ -481,8 +481,8 @@ impl Server {
     ) {
         let Some(mut session) = self.take(reply_slot.connection.into()) else { return };
         state.counters.errors.count_reply(pieces.first().map_or(&[], Vec::as_slice));
-        let (begun, reply_bytes) = session.deliver_pieces(reply_slot.sequence, pieces);
-        state.complete(begun, reply_bytes, &session.client);
+        let (request_start, reply_bytes) = session.deliver_pieces(reply_slot.sequence, pieces);
+        state.complete(request_start, reply_bytes, &session.client);
         self.put_bounded(state, session, reply_bytes);
     }
 
@@ -521,8 +521,10 @@ impl Server {
             state.counters.errors.count_reply(bytes);
         }
         let Some(mut session) = self.take(reply_slot.connection.into()) else { return };
-        if let Some((begun, reply_bytes)) = session.deliver(reply_slot.sequence, part, bytes) {
-            state.complete(begun, reply_bytes, &session.client);
+        if let Some((request_start, reply_bytes)) =
+            session.deliver(reply_slot.sequence, part, bytes)
+        {
+            state.complete(request_start, reply_bytes, &session.client);
         }
         self.put_bounded(state, session, bytes.len());
     }
@@ -530,8 +532,8 @@ impl Server {
     /// Puts back a session that received output, closing it if `bytes` exceeds `output_limit`.
     fn put_bounded(&mut self, state: &mut ServerState, mut session: Box<Session>, bytes: usize) {
         let id = session.connection;
-        let is_over = bytes > state.settings.output_limit;
-        if is_over && !matches!(session.phase, Phase::Lingering(_)) {
+        let exceeds_limit = bytes > state.settings.output_limit;
+        if exceeds_limit && !matches!(session.phase, Phase::Lingering(_)) {
             state.counters.output_disconnects += 1;
             let client = &session.client.address;
             tracing::warn!(%client, "output_limit reached; disconnecting");
@@ -603,8 +605,8 @@ impl Server {
     /// Returns true if every client has disconnected or received all its replies.
     pub(crate) fn is_drained(&mut self) -> bool {
         let Self { sessions, ring, .. } = self;
-        let mut left = sessions.iter().flatten();
-        left.all(|session| session.is_finished() && !ring.is_sending(session.connection))
+        let mut remaining = sessions.iter().flatten();
+        remaining.all(|session| session.is_finished() && !ring.is_sending(session.connection))
     }
 
     /// Puts back a session that was taken, and accounts for its unread replies.
@@ -659,17 +661,17 @@ fn take_output(state: &mut ServerState, session: &mut Session) -> Vec<u8> {
     let mut longest = Duration::ZERO;
     let leave = |held: HeldRequests, count| {
         latencies.leave(held, u32::try_from(count).unwrap_or(u32::MAX));
-        let took = now.saturating_duration_since(held.at);
-        counters.waits.note(Reason::Log, count, took);
-        longest = longest.max(took);
+        let waited = now.saturating_duration_since(held.at);
+        counters.waits.record(Reason::Log, count, waited);
+        longest = longest.max(waited);
     };
     let output = session.replies.take_output(|hold| core.shards.hold_state(hold), leave);
-    state.note_wait(longest, &[b"(writes that waited for the disk)"], &session.client);
+    state.log_if_delayed(longest, &[b"(writes that waited for the disk)"], &session.client);
     output
 }
 
 /// Registers the WAL sync that a connection's output is waiting for.
-fn hold_back(state: &mut ServerState, session: &mut Session) {
+fn register_wal_wait(state: &mut ServerState, session: &mut Session) {
     let hold = session.replies.first_hold();
     if session.held_for != hold
         && let Some(hold) = hold

@@ -25,7 +25,7 @@ use crate::peers::events::Events;
 use crate::peers::host::PeerHost;
 use crate::peers::operations::Operations;
 use crate::peers::reports::Reports;
-use crate::peers::start::{ClusterNode, check_alone};
+use crate::peers::start::{ClusterNode, check_standalone};
 use crate::peers::trust::reload_trust;
 use crate::runtime::data::Data;
 use crate::runtime::node::Node;
@@ -50,11 +50,11 @@ impl Plugin for ServerPlugin {
         let secure = tls_listener.as_ref().map(|it| it.address).zip(secure);
         let (client_listeners, Listeners { sockets, files }) = Listeners::open(config, secure)?;
         // The client address advertised by other nodes. Prefer one without TLS.
-        let served = client_listeners.iter().find_map(|it| it.address.tcp());
+        let advertised = client_listeners.iter().find_map(|it| it.address.tcp());
         let cluster = match data {
-            None => check_alone(config).map(|()| None)?,
+            None => check_standalone(config).map(|()| None)?,
             Some(data) => {
-                ClusterNode::open(config, &self.transports, data.directory(), served, now)?
+                ClusterNode::open(config, &self.transports, data.directory(), advertised, now)?
             }
         };
         let server = ServerNode {
@@ -127,13 +127,13 @@ async fn reconfigure(
     settings: &Config,
 ) -> Result<(), (usize, String)> {
     let node = handle.node();
-    let place = |wanted: &str| names.iter().position(|name| *name == wanted);
-    if let Some(at) = place("trusted_keys").or_else(|| place("cluster_secret")) {
-        let local = reload_trust(node, &settings.cluster).await.map_err(|why| (at, why))?;
+    let position_of = |option_name: &str| names.iter().position(|name| *name == option_name);
+    if let Some(at) = position_of("trusted_keys").or_else(|| position_of("cluster_secret")) {
+        let local = reload_trust(node, &settings.cluster).await.map_err(|reason| (at, reason))?;
         let trust = move |host: &mut PeerHost| host.trust(&local);
         handle.on_all_cores(trust).await.map_err(|error| (at, error.to_string()))?;
     }
-    if place("password").is_some() {
+    if position_of("password").is_some() {
         if node.cluster_node().is_some_and(|it| it.shares_password(&settings.cluster)) {
             tracing::warn!(
                 "cluster nodes authenticate each other with the old password until all have restarted: set \
@@ -145,7 +145,7 @@ async fn reconfigure(
     if settings.durability != Durability::Commit
         && settings.is_on_disk()
         && let Some(cluster) = node.cluster_node()
-        && let Err(error) = cluster.note_unsettled()
+        && let Err(error) = cluster.record_unsynced_writes()
     {
         tracing::error!(%error, "a crash of this node would not be detected");
     }

@@ -27,10 +27,15 @@ use crate::server::state::ServerState;
 const PRE_AUTH_BYTES_MAX: usize = 4 << 20;
 
 /// Creates the empty set of unauthenticated clients for one core.
-pub(super) fn none() -> UnidentifiedPeers<ConnectionId, Instant> {
+pub(super) fn empty_set() -> UnidentifiedPeers<ConnectionId, Instant> {
     // The count limits are derived from `max_clients` each time a client connects.
-    let (count_max, patience) = (usize::MAX, HANDSHAKE_TIMEOUT);
-    let rules = Rules { count_max, count_per_address: count_max, silence_max: patience, patience };
+    let (count_max, auth_timeout) = (usize::MAX, HANDSHAKE_TIMEOUT);
+    let rules = Rules {
+        count_max,
+        count_per_address: count_max,
+        first_bytes_timeout: auth_timeout,
+        auth_timeout,
+    };
     UnidentifiedPeers::new(rules)
 }
 
@@ -55,8 +60,8 @@ impl Server {
             ClientAddress::Unix(_) => None,
         };
         let origin = Origin { address, is_known: false };
-        for gone in self.unauthenticated.admit(self.iteration_at, id, origin) {
-            self.ring.close(gone);
+        for evicted in self.unauthenticated.admit(self.iteration_at, id, origin) {
+            self.ring.close(evicted);
         }
     }
 
@@ -69,9 +74,9 @@ impl Server {
         self.unauthenticated.rules.count_per_address = count_max;
         let count: usize = state.shared.loads.iter().map(CoreLoad::client_count).sum();
         if count > max_clients
-            && let Some(gone) = self.unauthenticated.evict_one()
+            && let Some(evicted) = self.unauthenticated.evict_one()
         {
-            self.ring.close(gone);
+            self.ring.close(evicted);
         }
     }
 
@@ -90,18 +95,21 @@ impl Server {
     pub(super) fn enforce_input_limit(&mut self, state: &ServerState) {
         let limit = state.settings.input_limit;
         if self.pre_auth_bytes > PRE_AUTH_BYTES_MAX {
-            let why = "ERR too many bytes are buffered for unauthenticated clients";
-            let count =
-                self.disconnect_largest(self.pre_auth_bytes, PRE_AUTH_BYTES_MAX, why, |session| {
-                    !session.client.is_authenticated
-                });
+            let message = "ERR too many bytes are buffered for unauthenticated clients";
+            let count = self.disconnect_largest(
+                self.pre_auth_bytes,
+                PRE_AUTH_BYTES_MAX,
+                message,
+                |session| !session.client.is_authenticated,
+            );
             self.unauthenticated.count_evictions(count);
         }
         let bytes = self.input_bytes - self.pre_auth_bytes;
         if bytes > limit {
-            let why = "ERR too many bytes of incomplete requests are buffered for all clients (input_limit)";
-            let count = self
-                .disconnect_largest(bytes, limit, why, |session| session.client.is_authenticated);
+            let message = "ERR too many bytes of incomplete requests are buffered for all clients (input_limit)";
+            let count = self.disconnect_largest(bytes, limit, message, |session| {
+                session.client.is_authenticated
+            });
             tracing::warn!(count, "input_limit reached by incomplete requests: disconnecting");
         }
     }
@@ -112,12 +120,12 @@ impl Server {
         &mut self,
         mut bytes: usize,
         limit: usize,
-        why: &str,
+        message: &str,
         is_selected: impl Fn(&Session) -> bool,
     ) -> usize {
-        let is_cut =
+        let is_candidate =
             |it: &&Session| it.phase == Phase::Serving && !it.input.is_empty() && is_selected(it);
-        let sessions = self.sessions().filter(is_cut);
+        let sessions = self.sessions().filter(is_candidate);
         let mut largest: Vec<_> = sessions.map(|it| (it.input.len(), it.connection)).collect();
         largest.sort_unstable();
         let mut count = 0;
@@ -129,7 +137,7 @@ impl Server {
             count += 1;
             self.input_bytes -= len;
             session.input = Vec::new();
-            session.fail_connection(&Failure::text(why));
+            session.fail_connection(&Failure::text(message));
             if !session.is_queued {
                 session.is_queued = true;
                 self.queue.push(id);

@@ -25,12 +25,12 @@ impl Changed {
     /// Returns a one-line message. The file is unchanged.
     pub(crate) fn write(&self, file: &Path) -> Result<(), String> {
         let changed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
-        let text = std::fs::read_to_string(file).map_err(|error| failed(&error))?;
-        let mut document: DocumentMut = text.parse().map_err(|error| failed(&error))?;
+        let error_text = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
+        let text = std::fs::read_to_string(file).map_err(|error| error_text(&error))?;
+        let mut document: DocumentMut = text.parse().map_err(|error| error_text(&error))?;
         for (name, value) in &*changed {
             let item = document.entry(name).or_insert(toml_edit::value(""));
-            let old = item.as_value().ok_or_else(|| failed(&format!("{name} is a table")))?;
+            let old = item.as_value().ok_or_else(|| error_text(&format!("{name} is a table")))?;
             let (decor, mut new) = (old.decor().clone(), Value::from(value));
             *new.decor_mut() = decor;
             *item = toml_edit::Item::Value(new);
@@ -43,7 +43,7 @@ impl Changed {
             File::open(&new)?.sync_all()?;
             std::fs::rename(&new, file)
         };
-        write().map_err(|error| failed(&error))
+        write().map_err(|error| error_text(&error))
     }
 }
 
@@ -54,13 +54,13 @@ mod tests {
 
     #[test]
     fn rewrite_changes_only_the_changed_options() {
-        let place = tempfile::tempdir().expect("a directory");
-        let file = place.path().join("gridkv.toml");
-        let before = "# mine\nmax_clients = 10 # enough\n\nlisten = \"127.0.0.1:7000\"\n";
-        std::fs::write(&file, before).expect("it is written");
+        let temp_dir = tempfile::tempdir().expect("a directory");
+        let file = temp_dir.path().join("gridkv.toml");
+        let original = "# mine\nmax_clients = 10 # enough\n\nlisten = \"127.0.0.1:7000\"\n";
+        std::fs::write(&file, original).expect("it is written");
         let changed = Changed::default();
         changed.write(&file).expect("there is nothing to write");
-        assert_eq!(std::fs::read_to_string(&file).expect("it is there"), before);
+        assert_eq!(std::fs::read_to_string(&file).expect("it is there"), original);
         changed.note(&[("max_clients", "20".to_owned()), ("slowlog_len", "1".to_owned())]);
         changed.note(&[("slowlog_len", "7".to_owned())]);
         changed.write(&file).expect("it is written");

@@ -50,8 +50,9 @@ impl TlsListener {
         let option = "tls_listen";
         let identity = identify(config).map_err(|problem| OpenError::Option { option, problem })?;
         let listener = crate::runtime::sockets::listen::listen(address, option)?;
-        let failed = |source| OpenError::Listen { address: address.to_string(), option, source };
-        let address = listener.local_addr().map_err(failed)?;
+        let listen_error =
+            |source| OpenError::Listen { address: address.to_string(), option, source };
+        let address = listener.local_addr().map_err(listen_error)?;
         Ok(Some((Self { identity, address }, listener.into())))
     }
 
@@ -68,16 +69,16 @@ impl Server {
         let Some(id) = self.handshakes.pop_front() else { return false };
         let Some(mut session) = self.take(id) else { return true };
         session.replies.lend(&mut self.pool);
-        let sealed = std::mem::take(&mut session.input);
-        let plain = session.unseal(&sealed);
+        let ciphertext = std::mem::take(&mut session.input);
+        let plaintext = session.unseal(&ciphertext);
         if !session.is_handshaking() {
             session.authenticate_by_certificate(state);
         }
         if std::mem::take(&mut session.is_paused) {
             self.ring.resume(id);
         }
-        let pause = super::serve_input(state, &mut session, &plain);
-        self.end_intake(session, sealed.len(), pause);
+        let pause = super::serve_input(state, &mut session, &plaintext);
+        self.finish_receive(session, ciphertext.len(), pause);
         true
     }
 
@@ -100,8 +101,8 @@ impl Server {
 impl Session {
     /// Authenticates a client as the user named in its certificate.
     fn authenticate_by_certificate(&mut self, state: &ServerState) {
-        let wanted = state.settings.tls.user;
-        let names = self.seal.as_ref().map_or_else(Vec::new, |seal| names(&seal.0, wanted));
+        let name_field = state.settings.tls.user;
+        let names = self.seal.as_ref().map_or_else(Vec::new, |seal| names(&seal.0, name_field));
         let user = |name: &String| state.shared.users.get(name).filter(|user| user.is_on);
         if let Some(user) = names.iter().find_map(user) {
             self.client.certified = Some(user.name.clone());
@@ -113,14 +114,14 @@ impl Session {
     /// Decrypts received bytes, if the client uses TLS.
     pub(super) fn unseal<'b>(&mut self, bytes: &'b [u8]) -> Cow<'b, [u8]> {
         let Some(seal) = &mut self.seal else { return Cow::Borrowed(bytes) };
-        let mut plain = Vec::with_capacity(bytes.len());
+        let mut plaintext = Vec::with_capacity(bytes.len());
         if self.phase == Phase::Serving
-            && let Err(error) = seal.0.open(bytes, &mut plain)
+            && let Err(error) = seal.0.open(bytes, &mut plaintext)
         {
             tracing::debug!(client = %self.client.address, %error, "TLS failed");
             self.phase = Phase::Finishing;
         }
-        Cow::Owned(plain)
+        Cow::Owned(plaintext)
     }
 
     /// Returns true while the TLS handshake is in progress.
@@ -149,10 +150,10 @@ impl Session {
     /// Takes the TLS output that is not part of a reply: handshake messages and the final close
     /// notification, which is sent once.
     pub(super) fn sealed_output(&mut self) -> Option<Vec<u8>> {
-        let is_over = self.is_finished()
+        let should_close = self.is_finished()
             && (self.phase != Phase::Serving || (self.input_ended && self.input.is_empty()));
         let seal = self.seal.as_mut()?;
-        if is_over {
+        if should_close {
             seal.0.close();
         }
         seal.0.has_output().then(|| seal.0.take_output())

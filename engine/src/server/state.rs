@@ -49,7 +49,7 @@ pub(crate) struct ServerState {
     pub(crate) shared: Arc<ServerNode>,
     /// Accounts for the memory that clients hold between requests, such as commands queued for
     /// `EXEC`.
-    pub(crate) kept: ClientMemory,
+    pub(crate) client_memory: ClientMemory,
     /// Bytes of replies that clients have not read.
     pub(crate) unread: Unread,
     /// The core's connections to other nodes.
@@ -89,7 +89,7 @@ impl ServerState {
     pub(crate) fn take_samples(&mut self) {
         for shard in self.base.core.shards.iter_mut() {
             shard.take_samples(|key| {
-                self.hot_keys.note_sample(key.token, key.bytes, SAMPLED_ONE_IN.into());
+                self.hot_keys.record_sample(key.token, key.bytes, SAMPLED_ONE_IN.into());
             });
         }
     }
@@ -103,34 +103,39 @@ impl ServerState {
     /// Returns the accounts that are charged for memory a client holds between requests.
     pub(crate) fn owner(&mut self, user: &User) -> Owner {
         let name = (!user.is_free()).then_some(&user.name[..]);
-        self.kept.owner(name, self.settings.input_limit)
+        self.client_memory.owner(name, self.settings.input_limit)
     }
 
     /// Adds a slow or large request to the slow log.
     #[cold]
-    fn remember(&mut self, kind: LogKind, amount: u64, arguments: &[&[u8]], client: &Client) {
+    fn add_to_slowlog(&mut self, kind: LogKind, amount: u64, arguments: &[&[u8]], client: &Client) {
         let client = (client.address.to_string(), client.name.clone());
         let len = self.settings.slowlog_len;
-        self.slowlog.note(kind, amount, len, wall_time(), arguments, client);
+        self.slowlog.record(kind, amount, len, wall_time(), arguments, client);
     }
 
     /// Logs a request if it exceeded the slow log threshold.
-    pub(crate) fn note_time(&mut self, took: Duration, arguments: &[&[u8]], client: &Client) {
-        if self.settings.slowlog_threshold.is_some_and(|threshold| took > threshold) {
-            self.remember(LogKind::Slow, micros(took), &redacted_arguments(arguments), client);
+    pub(crate) fn log_if_slow(&mut self, elapsed: Duration, arguments: &[&[u8]], client: &Client) {
+        if self.settings.slowlog_threshold.is_some_and(|threshold| elapsed > threshold) {
+            self.add_to_slowlog(
+                LogKind::Slow,
+                micros(elapsed),
+                &redacted_arguments(arguments),
+                client,
+            );
         }
     }
 
     /// Logs a request if it or its reply is large.
     #[inline]
-    pub(crate) fn note_sizes(
+    pub(crate) fn log_if_large(
         &mut self,
         Sizes { request_bytes, reply_bytes }: Sizes,
         arguments: &[&[u8]],
         client: &Client,
     ) {
         if self.settings.large_request.is_some_and(|limit| request_bytes > limit) {
-            self.remember(
+            self.add_to_slowlog(
                 LogKind::LargeRequest,
                 request_bytes as u64,
                 &redacted_arguments(arguments),
@@ -138,7 +143,7 @@ impl ServerState {
             );
         }
         if self.settings.large_reply.is_some_and(|limit| reply_bytes > limit) {
-            self.remember(
+            self.add_to_slowlog(
                 LogKind::LargeReply,
                 reply_bytes as u64,
                 &redacted_arguments(arguments),
@@ -149,41 +154,46 @@ impl ServerState {
 
     /// Returns true if a request waited too long and is the first such request in this iteration.
     /// One cause often delays many requests, and the first represents them all.
-    fn has_waited_long(&self, took: Duration) -> bool {
+    fn has_waited_long(&self, elapsed: Duration) -> bool {
         self.slow_at != Some(self.now)
-            && self.settings.slowlog_threshold.is_some_and(|threshold| took > threshold)
+            && self.settings.slowlog_threshold.is_some_and(|threshold| elapsed > threshold)
     }
 
     /// Logs a request if it waited too long and is the first such request in this iteration.
-    pub(crate) fn note_wait(&mut self, took: Duration, arguments: &[&[u8]], client: &Client) {
-        if self.has_waited_long(took) {
+    pub(crate) fn log_if_delayed(
+        &mut self,
+        elapsed: Duration,
+        arguments: &[&[u8]],
+        client: &Client,
+    ) {
+        if self.has_waited_long(elapsed) {
             self.slow_at = Some(self.now);
-            self.note_time(took, arguments, client);
+            self.log_if_slow(elapsed, arguments, client);
         }
     }
 
     /// Called when a deferred reply is complete.
-    pub(crate) fn complete(&mut self, begun: RequestStart, reply_bytes: usize, client: &Client) {
-        let Some(command) = begun.command else { return };
+    pub(crate) fn complete(&mut self, start: RequestStart, reply_bytes: usize, client: &Client) {
+        let Some(command) = start.command else { return };
         if self.hot_keys.is_large(reply_bytes)
-            && let Some(key) = begun.whole_key().filter(|_| command.keys.first > 0)
+            && let Some(key) = start.full_key().filter(|_| command.keys.first > 0)
         {
-            self.hot_keys.note_large(key, reply_bytes);
+            self.hot_keys.record_large(key, reply_bytes);
         }
-        self.latencies.complete(&begun, reply_bytes);
-        let took = self.now.saturating_duration_since(begun.at);
-        let is_slow = self.has_waited_long(took);
+        self.latencies.complete(&start, reply_bytes);
+        let elapsed = self.now.saturating_duration_since(start.at);
+        let is_slow = self.has_waited_long(elapsed);
         let is_large = self.settings.large_reply.is_some_and(|limit| reply_bytes > limit);
         if is_slow || is_large {
-            let (name, key) = (command.name.to_ascii_uppercase(), begun.key());
+            let (name, key) = (command.name.to_ascii_uppercase(), start.key());
             let mut arguments: Vec<&[u8]> = name.split('|').map(str::as_bytes).collect();
             arguments.extend((!key.is_empty()).then_some(&key[..]));
             if is_slow {
                 self.slow_at = Some(self.now);
-                self.remember(LogKind::Slow, micros(took), &arguments, client);
+                self.add_to_slowlog(LogKind::Slow, micros(elapsed), &arguments, client);
             }
             if is_large {
-                self.remember(LogKind::LargeReply, reply_bytes as u64, &arguments, client);
+                self.add_to_slowlog(LogKind::LargeReply, reply_bytes as u64, &arguments, client);
             }
         }
     }
@@ -197,7 +207,7 @@ impl ServerState {
     /// Returns true if the unread replies of all clients exceed the limit, so that some clients
     /// must wait.
     #[inline]
-    pub(crate) fn is_unread(&self) -> bool {
+    pub(crate) fn is_unread_limit_reached(&self) -> bool {
         self.unread.bytes() >= self.settings.waiting_limit
     }
 

@@ -9,7 +9,7 @@ use crate::server::state::ServerState;
 
 /// Time after which a client that neither reads nor sends is disconnected, if the total size of
 /// unread replies is blocking another client.
-const CROWDED_MAX: Duration = Duration::from_secs(2);
+const BLOCKING_READER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Server {
     /// Disconnects clients that have been inactive since `since`, while the total size of unread
@@ -24,20 +24,20 @@ impl Server {
         limit: usize,
         since: Instant,
     ) {
-        let is_leaving = |it: &Session| matches!(it.phase, Phase::Lingering(_));
-        let mut staying: Vec<_> = self.sessions.iter_mut().flatten().collect();
-        staying.retain(|it| it.private_bytes() > 0 && !is_leaving(it));
-        let mut bytes: usize = staying.iter().map(|it| it.private_bytes()).sum();
+        let is_closing = |it: &Session| matches!(it.phase, Phase::Lingering(_));
+        let mut candidates: Vec<_> = self.sessions.iter_mut().flatten().collect();
+        candidates.retain(|it| it.private_bytes() > 0 && !is_closing(it));
+        let mut bytes: usize = candidates.iter().map(|it| it.private_bytes()).sum();
         while bytes > limit {
-            let average = bytes / staying.len();
-            let at = (0..staying.len())
-                .filter(|at| staying[*at].private_bytes() >= average)
-                .min_by_key(|at| staying[*at].inactive_since())
+            let average = bytes / candidates.len();
+            let at = (0..candidates.len())
+                .filter(|at| candidates[*at].private_bytes() >= average)
+                .min_by_key(|at| candidates[*at].inactive_since())
                 .expect("a client has at least the average");
-            if staying[at].inactive_since() > since {
+            if candidates[at].inactive_since() > since {
                 return;
             }
-            let session = staying.swap_remove(at);
+            let session = candidates.swap_remove(at);
             bytes -= session.private_bytes();
             state.counters.output_disconnects += 1;
             let client = &session.client.address;
@@ -50,7 +50,7 @@ impl Server {
     /// Resumes the connections that stalled because the core was at its limit, once there is
     /// capacity again.
     pub(crate) fn wake_if_capacity(&mut self, state: &mut ServerState) {
-        if self.was_full && !state.is_full() && !state.is_unread() {
+        if self.was_full && !state.is_full() && !state.is_unread_limit_reached() {
             self.was_full = false;
             self.is_crowded = false;
             self.wake_stalled(state);
@@ -74,15 +74,15 @@ impl Server {
     /// Closes clients that have been idle, or have not read their replies, for too long.
     pub(crate) fn check_timeouts(&mut self, state: &mut ServerState) {
         if self.is_crowded
-            && let Some(since) = state.now.checked_sub(CROWDED_MAX)
+            && let Some(since) = state.now.checked_sub(BLOCKING_READER_TIMEOUT)
         {
             self.disconnect_slow_readers(state, state.settings.waiting_limit, since);
         }
-        let silence = state.settings.client_timeout;
+        let idle_timeout = state.settings.client_timeout;
         let unread = state.settings.output_timeout;
         let now = state.now;
         self.expire_pre_auth(now);
-        let mut over = Vec::new();
+        let mut expired = Vec::new();
         for session in self.sessions.iter_mut().flatten() {
             let id = session.connection;
             // A long reply that is read slowly also counts as progress.
@@ -92,19 +92,24 @@ impl Server {
                 session.output_moved_at = now;
             }
             // A client that reads is not idle.
-            let still = now.saturating_duration_since(session.inactive_since());
-            let is_silent =
-                !silence.is_zero() && still > silence && !session.client.is_subscribed();
-            let is_stuck = !unread.is_zero() && still > unread;
+            let inactive_for = now.saturating_duration_since(session.inactive_since());
+            let is_idle = !idle_timeout.is_zero()
+                && inactive_for > idle_timeout
+                && !session.client.is_subscribed();
+            let is_stuck = !unread.is_zero() && inactive_for > unread;
             let is_lingering = matches!(session.phase, Phase::Lingering(until) if until <= now);
-            let is_late = session.is_handshaking()
+            let is_handshake_overdue = session.is_handshaking()
                 && now.saturating_duration_since(session.client.connected_at)
                     > secure::HANDSHAKE_TIMEOUT;
-            if is_silent || is_late || is_lingering || (is_stuck && self.ring.is_sending(id)) {
-                over.push(id);
+            if is_idle
+                || is_handshake_overdue
+                || is_lingering
+                || (is_stuck && self.ring.is_sending(id))
+            {
+                expired.push(id);
             }
         }
-        for id in over {
+        for id in expired {
             self.ring.close(id);
         }
     }

@@ -75,12 +75,12 @@ pub(crate) struct Longest(Window);
 impl Longest {
     /// Merges in the durations of another core.
     pub(crate) fn merge(&mut self, other: &Self) {
-        for (own, others) in self.0.phases.iter_mut().zip(&other.0.phases) {
-            *own = (*own).max(*others);
+        for (ours, theirs) in self.0.phases.iter_mut().zip(&other.0.phases) {
+            *ours = (*ours).max(*theirs);
         }
         for (name, took) in &other.0.commands {
-            let own = self.0.commands.entry(name).or_default();
-            *own = (*own).max(*took);
+            let ours = self.0.commands.entry(name).or_default();
+            *ours = (*ours).max(*took);
         }
     }
 
@@ -99,8 +99,8 @@ pub(crate) struct LoopTimings(RefCell<Windows>);
 
 #[derive(Debug)]
 struct Windows {
-    present: Window,
-    before: Window,
+    current: Window,
+    previous: Window,
     started_at: Instant,
     spikes: Spikes,
     /// Delays of at least this duration are recorded as spikes.
@@ -109,18 +109,18 @@ struct Windows {
 
 impl Windows {
     #[cold]
-    fn note_spike(&mut self, cause: &'static str, took: Duration) {
-        self.spikes.note(cause, crate::runtime::clock::wall_time(), took);
+    fn record_spike(&mut self, cause: &'static str, took: Duration) {
+        self.spikes.record(cause, crate::runtime::clock::wall_time(), took);
     }
 }
 
 impl LoopTimings {
     /// Creates a recorder that keeps delays of at least `spike_min` as spikes.
     pub(crate) fn new(now: Instant, spike_min: Option<Duration>) -> Self {
-        let (present, before) = (Window::default(), Window::default());
+        let (current, previous) = (Window::default(), Window::default());
         let spike_min = spike_min.unwrap_or(Duration::MAX);
         let spikes = Spikes::default();
-        Self(RefCell::new(Windows { present, before, started_at: now, spikes, spike_min }))
+        Self(RefCell::new(Windows { current, previous, started_at: now, spikes, spike_min }))
     }
 
     pub(crate) fn set_spike_min(&self, spike_min: Option<Duration>) {
@@ -131,32 +131,32 @@ impl LoopTimings {
     pub(crate) fn tick(&self, now: Instant) {
         let mut windows = self.0.borrow_mut();
         if now.saturating_duration_since(windows.started_at) >= WINDOW {
-            windows.before = std::mem::take(&mut windows.present);
+            windows.previous = std::mem::take(&mut windows.current);
             windows.started_at = now;
         }
     }
 
     /// Records the duration of a phase.
     #[inline]
-    pub(crate) fn note(&self, phase: Phase, took: Duration) {
+    pub(crate) fn record(&self, phase: Phase, took: Duration) {
         let mut windows = self.0.borrow_mut();
-        let longest = &mut windows.present.phases[phase as usize];
+        let longest = &mut windows.current.phases[phase as usize];
         *longest = (*longest).max(took);
         // The iteration is the sum of its phases, so it is not a separate spike.
         if took >= windows.spike_min && phase != Phase::Iteration {
-            windows.note_spike(PHASES[phase as usize].1, took);
+            windows.record_spike(PHASES[phase as usize].1, took);
         }
     }
 
     /// Records the duration of a command or of one of its steps.
     #[inline]
-    pub(crate) fn note_command(&self, name: &'static str, took: Duration) {
+    pub(crate) fn record_command(&self, name: &'static str, took: Duration) {
         if took >= NAMED_MIN {
             let mut windows = self.0.borrow_mut();
-            let longest = windows.present.commands.entry(name).or_default();
+            let longest = windows.current.commands.entry(name).or_default();
             *longest = (*longest).max(took);
             if took >= windows.spike_min {
-                windows.note_spike("command", took);
+                windows.record_spike("command", took);
             }
         }
     }
@@ -164,8 +164,8 @@ impl LoopTimings {
     /// Returns the longest durations of the last 10 to 20 seconds.
     pub(crate) fn longest(&self) -> Longest {
         let windows = self.0.borrow();
-        let mut longest = Longest(windows.before.clone());
-        longest.merge(&Longest(windows.present.clone()));
+        let mut longest = Longest(windows.previous.clone());
+        longest.merge(&Longest(windows.current.clone()));
         longest
     }
 }
@@ -176,15 +176,15 @@ impl LoopTimings {
         self.0.borrow().spikes.clone()
     }
 
-    /// Removes the spikes of the causes selected by `is_meant`, and returns those causes.
-    pub(crate) fn forget_spikes(&self, is_meant: impl Fn(&str) -> bool) -> Vec<&'static str> {
-        self.0.borrow_mut().spikes.forget(is_meant)
+    /// Removes the spikes of the causes selected by `is_selected`, and returns those causes.
+    pub(crate) fn remove_spikes(&self, is_selected: impl Fn(&str) -> bool) -> Vec<&'static str> {
+        self.0.borrow_mut().spikes.remove_causes(is_selected)
     }
 
     /// Clears all durations and starts a new window.
     pub(crate) fn reset(&self, now: Instant) {
         let mut windows = self.0.borrow_mut();
-        (windows.present, windows.before) = (Window::default(), Window::default());
+        (windows.current, windows.previous) = (Window::default(), Window::default());
         windows.started_at = now;
     }
 }
@@ -205,7 +205,7 @@ impl Stopwatch {
     pub(crate) fn lap(&mut self, timings: &LoopTimings, phase: Phase, has_worked: bool) {
         if has_worked {
             let now = Instant::now();
-            timings.note(phase, now - self.last_at);
+            timings.record(phase, now - self.last_at);
             self.last_at = now;
         }
     }
@@ -213,7 +213,7 @@ impl Stopwatch {
     /// Ends the last phase and the iteration. Returns the end time.
     pub(crate) fn end(mut self, timings: &LoopTimings, phase: Phase) -> Instant {
         self.lap(timings, phase, true);
-        timings.note(Phase::Iteration, self.last_at - self.started_at);
+        timings.record(Phase::Iteration, self.last_at - self.started_at);
         self.last_at
     }
 }
@@ -231,14 +231,14 @@ mod tests {
         let start = Instant::now();
         let timings = LoopTimings::new(start, None);
         let millis = Duration::from_millis;
-        timings.note(Phase::Stores, millis(5));
-        timings.note(Phase::Stores, millis(3));
-        timings.note_command("keys", millis(7));
-        timings.note_command("get", millis(1) / 2);
+        timings.record(Phase::Stores, millis(5));
+        timings.record(Phase::Stores, millis(3));
+        timings.record_command("keys", millis(7));
+        timings.record_command("get", millis(1) / 2);
         timings.tick(start + WINDOW / 2);
         assert_eq!(of(&timings, "stores"), Some(millis(5)));
         timings.tick(start + WINDOW);
-        timings.note(Phase::Stores, millis(4));
+        timings.record(Phase::Stores, millis(4));
         assert_eq!(of(&timings, "stores"), Some(millis(5)));
         assert_eq!(of(&timings, "command:keys"), Some(millis(7)));
         assert_eq!(of(&timings, "command:get"), None);
@@ -249,7 +249,7 @@ mod tests {
         assert_eq!(of(&timings, "command:keys"), None);
         timings.tick(start + 3 * WINDOW);
         assert_eq!(of(&timings, "stores"), Some(Duration::ZERO));
-        timings.note(Phase::Stores, millis(6));
+        timings.record(Phase::Stores, millis(6));
         timings.reset(start + 3 * WINDOW);
         assert_eq!(of(&timings, "stores"), Some(Duration::ZERO));
     }
@@ -266,9 +266,9 @@ mod tests {
     fn longest_iterations_merge_by_cause() {
         let (one, other) =
             (LoopTimings::new(Instant::now(), None), LoopTimings::new(Instant::now(), None));
-        one.note(Phase::Clients, Duration::from_millis(2));
-        other.note(Phase::Clients, Duration::from_millis(1));
-        other.note_command("scan", Duration::from_millis(9));
+        one.record(Phase::Clients, Duration::from_millis(2));
+        other.record(Phase::Clients, Duration::from_millis(1));
+        other.record_command("scan", Duration::from_millis(9));
         let mut both = one.longest();
         both.merge(&other.longest());
         let long: Vec<_> = both.iter().filter(|(_, took)| !took.is_zero()).collect();

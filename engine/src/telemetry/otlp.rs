@@ -56,16 +56,16 @@ impl Collector {
         let resource = Resource::builder().with_service_name("gridkv").with_attribute(instance);
         exporter.set_resource(&resource.build());
         let (sender, spans) = bounded(QUEUE_LEN);
-        let run = move || send_all(&exporter, &spans);
+        let run = move || export_batches(&exporter, &spans);
         let thread = std::thread::Builder::new().name("gridkv-otlp".to_owned()).spawn(run);
         thread.map_err(|error| error.to_string())?;
         Ok(Self(sender))
     }
 
-    /// Queues a span that started `ago` on the node `own`.
-    pub(crate) fn send(&self, span: &Span, ago: Duration, own: NodeId) {
+    /// Queues a span that started `ago` on the node `local_node`.
+    pub(crate) fn send(&self, span: &Span, ago: Duration, local_node: NodeId) {
         let start_time = SystemTime::now() - ago;
-        let (trace, id, parent) = identifiers(span, own);
+        let (trace, id, parent) = identifiers(span, local_node);
         let flags = TraceFlags::SAMPLED;
         let (name, span_kind) = match span.part {
             SpanPart::Operation(_) => (span.name.to_owned(), SpanKind::Server),
@@ -76,7 +76,7 @@ impl Collector {
             SpanPart::Forwarded(..) => (format!("{} forwarded", span.name), SpanKind::Client),
         };
         let key = KeyValue::new("db.key", span.key.escape_ascii().to_string());
-        let is_known = matches!(span.end, "done" | "answered");
+        let is_success = matches!(span.end, "done" | "answered");
         // If the queue is full, the span is dropped.
         let _ = self.0.try_send(SpanData {
             span_context: SpanContext::new(trace, id, flags, false, TraceState::default()),
@@ -90,37 +90,39 @@ impl Collector {
             dropped_attributes_count: 0,
             events: SpanEvents::default(),
             links: SpanLinks::default(),
-            status: if is_known { Status::Unset } else { Status::error(span.end) },
+            status: if is_success { Status::Unset } else { Status::error(span.end) },
             instrumentation_scope: InstrumentationScope::builder("gridkv").build(),
         });
     }
 }
 
 /// Returns the trace ID, span ID and parent span ID of a span.
-fn identifiers(span: &Span, own: NodeId) -> (TraceId, SpanId, SpanId) {
+fn identifiers(span: &Span, local_node: NodeId) -> (TraceId, SpanId, SpanId) {
     let hash = |numbers: [u64; 3]| numbers.map(u64::to_le_bytes).concat();
     let id = |numbers| SpanId::from(xxh3_64(&hash(numbers)).max(1));
-    let (operation, own) = (span.operation.0, u64::from(own.0));
+    let (operation, local_node) = (span.operation.0, u64::from(local_node.0));
     // IDs of forwarded commands are unique only per node.
-    let sender = if matches!(span.part, SpanPart::Forwarded(..)) { own + 1 } else { 0 };
+    let sender = if matches!(span.part, SpanPart::Forwarded(..)) { local_node + 1 } else { 0 };
     let trace = TraceId::from(xxh3_128(&hash([operation, sender, 0])).max(1));
     let (root, none) = (id([operation, sender, 0]), SpanId::INVALID);
     let (id, parent) = match span.part {
         SpanPart::Operation(_) | SpanPart::Forwarded(..) => (root, none),
         SpanPart::ReplicaRequest(request, node) => (id([request, u64::from(node.0), 1]), root),
-        SpanPart::Served(request, _) => (id([request, own, 2]), id([request, own, 1])),
+        SpanPart::Served(request, _) => {
+            (id([request, local_node, 2]), id([request, local_node, 1]))
+        }
     };
     (trace, id, parent)
 }
 
 /// Exports spans in batches until the `Collector` is dropped.
-fn send_all(exporter: &opentelemetry_otlp::SpanExporter, spans: &Receiver<SpanData>) {
+fn export_batches(exporter: &opentelemetry_otlp::SpanExporter, spans: &Receiver<SpanData>) {
     let mut logged_at: Option<std::time::Instant> = None;
     while let Ok(first) = spans.recv() {
-        let until = std::time::Instant::now() + BATCH_DELAY;
+        let deadline = std::time::Instant::now() + BATCH_DELAY;
         let mut batch = vec![first];
-        let is_over = loop {
-            match spans.recv_deadline(until) {
+        let is_closed = loop {
+            match spans.recv_deadline(deadline) {
                 Ok(span) if batch.len() + 1 < BATCH_LEN => batch.push(span),
                 Ok(span) => {
                     batch.push(span);
@@ -136,7 +138,7 @@ fn send_all(exporter: &opentelemetry_otlp::SpanExporter, spans: &Receiver<SpanDa
             logged_at = Some(std::time::Instant::now());
             tracing::warn!(%error, "cannot export traces to the collector");
         }
-        if is_over {
+        if is_closed {
             return;
         }
     }
@@ -166,9 +168,10 @@ impl HttpClient for Client {
 }
 
 fn post(request: &Request<Bytes>) -> io::Result<Response<Bytes>> {
-    let wrong = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
+    let invalid_data =
+        |message: &str| io::Error::new(io::ErrorKind::InvalidData, message.to_owned());
     let uri = request.uri();
-    let host = uri.host().ok_or_else(|| wrong("the address has no host"))?;
+    let host = uri.host().ok_or_else(|| invalid_data("the address has no host"))?;
     let mut stream =
         TcpStream::connect((host.trim_matches(['[', ']']), uri.port_u16().unwrap_or(80)))?;
     stream.set_read_timeout(Some(EXPORT_TIMEOUT))?;
@@ -180,13 +183,13 @@ fn post(request: &Request<Bytes>) -> io::Result<Response<Bytes>> {
     head.push_str(&format!("Content-Length: {}\r\n\r\n", request.body().len()));
     stream.write_all(head.as_bytes())?;
     stream.write_all(request.body())?;
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // Only the status code matters.
-    stream.take(4_096).read_to_end(&mut answer)?;
+    stream.take(4_096).read_to_end(&mut response)?;
     let mut headers = [httparse::EMPTY_HEADER; 64];
     let mut parsed = httparse::Response::new(&mut headers);
-    parsed.parse(&answer).map_err(|_| wrong("the response is not HTTP"))?;
-    let status = parsed.code.ok_or_else(|| wrong("the response has no status"))?;
-    let answer = Response::builder().status(status).body(Bytes::new());
-    answer.map_err(io::Error::other)
+    parsed.parse(&response).map_err(|_| invalid_data("the response is not HTTP"))?;
+    let status = parsed.code.ok_or_else(|| invalid_data("the response has no status"))?;
+    let response = Response::builder().status(status).body(Bytes::new());
+    response.map_err(io::Error::other)
 }

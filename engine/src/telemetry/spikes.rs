@@ -21,7 +21,7 @@ pub(crate) struct Spike {
 pub(crate) struct Spikes(BTreeMap<&'static str, VecDeque<Spike>>);
 
 impl Spikes {
-    pub(crate) fn note(&mut self, cause: &'static str, at: WallTime, took: Duration) {
+    pub(crate) fn record(&mut self, cause: &'static str, at: WallTime, took: Duration) {
         let spikes = self.0.entry(cause).or_default();
         let second = at.as_millis() / 1_000;
         match spikes.back_mut() {
@@ -39,10 +39,10 @@ impl Spikes {
     /// Adds the spikes of another core.
     pub(crate) fn merge(&mut self, other: &Self) {
         for (cause, spikes) in &other.0 {
-            let own = self.0.entry(cause).or_default();
-            own.extend(spikes);
-            own.make_contiguous().sort_unstable();
-            own.drain(..own.len().saturating_sub(SPIKE_COUNT_MAX));
+            let merged = self.0.entry(cause).or_default();
+            merged.extend(spikes);
+            merged.make_contiguous().sort_unstable();
+            merged.drain(..merged.len().saturating_sub(SPIKE_COUNT_MAX));
         }
     }
 
@@ -51,11 +51,14 @@ impl Spikes {
         self.0.iter().map(|(cause, spikes)| (*cause, spikes))
     }
 
-    /// Removes the spikes of the causes selected by `is_meant`, and returns those causes.
-    pub(crate) fn forget(&mut self, is_meant: impl Fn(&str) -> bool) -> Vec<&'static str> {
-        let meant: Vec<_> = self.0.keys().copied().filter(|cause| is_meant(cause)).collect();
-        meant.iter().for_each(|cause| drop(self.0.remove(cause)));
-        meant
+    /// Removes the spikes of the causes selected by `is_selected`, and returns those causes.
+    pub(crate) fn remove_causes(
+        &mut self,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Vec<&'static str> {
+        let selected: Vec<_> = self.0.keys().copied().filter(|cause| is_selected(cause)).collect();
+        selected.iter().for_each(|cause| drop(self.0.remove(cause)));
+        selected
     }
 }
 
@@ -69,10 +72,10 @@ mod tests {
         let mut spikes = Spikes::default();
         for number in 0..200 {
             let at = |millis: u64| WallTime::from_millis(number * 1_000 + millis);
-            spikes.note("stores", at(100), millis(20));
-            spikes.note("stores", at(900), millis(30));
+            spikes.record("stores", at(100), millis(20));
+            spikes.record("stores", at(900), millis(30));
         }
-        spikes.note("command", WallTime::from_millis(7), millis(11));
+        spikes.record("command", WallTime::from_millis(7), millis(11));
         let mut both = Spikes::default();
         both.merge(&spikes);
         both.merge(&spikes);
@@ -82,7 +85,7 @@ mod tests {
         assert_eq!(kept[1].1.len(), SPIKE_COUNT_MAX);
         assert!(kept[1].1.iter().all(|it| it.took == millis(30)));
         assert_eq!(kept[1].1.back().unwrap().second, 199);
-        assert_eq!(both.forget(|cause| cause == "stores"), ["stores"]);
+        assert_eq!(both.remove_causes(|cause| cause == "stores"), ["stores"]);
         assert_eq!(both.iter().count(), 1);
     }
 }

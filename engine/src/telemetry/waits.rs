@@ -42,7 +42,7 @@ impl Waits {
     }
 
     /// Adds `took` of waiting time for each of `count` requests.
-    pub(crate) fn note(&mut self, reason: Reason, count: usize, took: Duration) {
+    pub(crate) fn record(&mut self, reason: Reason, count: usize, took: Duration) {
         if count > 0 {
             let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
             let sum = &mut self.nanos[reason as usize];
@@ -51,7 +51,7 @@ impl Waits {
     }
 
     pub(crate) fn add(&mut self, other: &Self) {
-        self.nanos.iter_mut().zip(other.nanos).for_each(|(own, others)| *own += others);
+        self.nanos.iter_mut().zip(other.nanos).for_each(|(ours, theirs)| *ours += theirs);
     }
 }
 
@@ -76,7 +76,7 @@ impl Queues {
     ) {
         let took = now.saturating_duration_since(self.since);
         for ((_, reason), count) in Waits::REASONS.into_iter().zip(self.counts) {
-            waits.note(reason, count, took);
+            waits.record(reason, count, took);
         }
         (self.counts, self.since) = (counts, now);
     }

@@ -10,17 +10,17 @@ use super::Wait;
 /// The options for entering a ring on this kernel.
 pub(super) struct Enter {
     /// Flags for each call that waits.
-    waiting: EnterFlags,
+    wait_flags: EnterFlags,
 }
 
 impl Enter {
     pub(super) fn new(uring: &IoUring) -> Self {
-        let mut waiting = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
+        let mut wait_flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
         if uring.params().is_feature_no_iowait() {
             // A core that waits for clients is idle and must not be accounted as iowait.
-            waiting |= EnterFlags::NO_IOWAIT;
+            wait_flags |= EnterFlags::NO_IOWAIT;
         }
-        Self { waiting }
+        Self { wait_flags }
     }
 
     /// Submits the queued entries and runs deferred work. Waits for completions if `wait` allows it
@@ -32,19 +32,19 @@ impl Enter {
             Wait::AtMost(limit) | Wait::Several { limit, .. } if idle => {
                 let to_submit = u32::try_from(queued).expect("a ring has at most 32,768 entries");
                 let time = Timespec::from(limit);
-                let (mut args, mut wanted) = (SubmitArgs::new().timespec(&time), 1);
+                let (mut args, mut min_complete) = (SubmitArgs::new().timespec(&time), 1);
                 // The kernel treats a minimum wait of zero microseconds as unbounded.
                 if let Wait::Several { count, within, .. } = wait
                     && let Ok(micros @ 1..) = u32::try_from(within.as_micros())
                     && within < limit
                     && uring.params().is_feature_min_timeout()
                 {
-                    (args, wanted) = (args.min_wait_usec(micros), to_submit + count);
+                    (args, min_complete) = (args.min_wait_usec(micros), to_submit + count);
                 }
-                let flags = self.waiting.bits();
+                let flags = self.wait_flags.bits();
                 // SAFETY: `args` and the timespec that it points to outlive the call, and the flags
                 // declare an argument of this type.
-                unsafe { uring.submitter().enter(to_submit, wanted, flags, Some(&args)) }
+                unsafe { uring.submitter().enter(to_submit, min_complete, flags, Some(&args)) }
             }
             // With nothing queued, enter the kernel only if it has signalled deferred work or a
             // completion queue overflow.

@@ -58,12 +58,12 @@ impl Epoll {
     /// cancellation.
     pub(super) unsafe fn push(&mut self, request: Request, user_data: u64, buffers: &mut Buffers) {
         match request {
-            Request::Nop => self.end(user_data, Ok(0)),
+            Request::Nop => self.complete(user_data, Ok(0)),
             Request::Cancel(target) => {
                 if self.targets.contains_key(&target) {
-                    self.end(target, Err(Errno::CANCELED));
+                    self.complete(target, Err(Errno::CANCELED));
                 }
-                self.end(user_data, Ok(0));
+                self.complete(user_data, Ok(0));
             }
             // Most sockets have buffer space, so try to send immediately.
             Request::Send(..) if self.attempt(request, user_data, buffers) => {}
@@ -72,25 +72,25 @@ impl Epoll {
             | Request::Send(fd, ..)
             | Request::ReadCount(fd, _)
             | Request::Poll(fd, _) => {
-                if let Err(error) = self.begin_waiting(fd, request, user_data) {
-                    self.end(user_data, Err(error));
+                if let Err(error) = self.add_pending(fd, request, user_data) {
+                    self.complete(user_data, Err(error));
                 }
             }
         }
     }
 
-    fn begin_waiting(&mut self, fd: RawFd, request: Request, user_data: u64) -> Result<(), Errno> {
+    fn add_pending(&mut self, fd: RawFd, request: Request, user_data: u64) -> Result<(), Errno> {
         if let Request::Accept(_) = request {
             // Another ring may accept the client first, so the accept must not block.
             rustix::io::ioctl_fionbio(borrow(fd), true)?;
         }
-        let before = self.interest(fd);
+        let previous = self.interest(fd);
         self.waiting.insert((fd, user_data), request);
         assert!(
             self.targets.insert(user_data, fd).is_none(),
             "user data identifies a single request"
         );
-        self.register(fd, before)
+        self.register(fd, previous)
     }
 
     fn interest(&self, fd: RawFd) -> EventFlags {
@@ -101,11 +101,11 @@ impl Epoll {
     }
 
     /// Updates the registration of `fd` from the previous flags to those its pending requests need.
-    fn register(&self, fd: RawFd, before: EventFlags) -> Result<(), Errno> {
+    fn register(&self, fd: RawFd, previous: EventFlags) -> Result<(), Errno> {
         let (flags, data) = (self.interest(fd), EventData::new_u64(fd.cast_unsigned().into()));
         if flags.is_empty() {
             epoll::delete(&self.descriptor, borrow(fd))
-        } else if before.is_empty() {
+        } else if previous.is_empty() {
             epoll::add(&self.descriptor, borrow(fd), data, flags)
         } else {
             epoll::modify(&self.descriptor, borrow(fd), data, flags)
@@ -113,12 +113,12 @@ impl Epoll {
     }
 
     /// Removes a request and queues its final completion.
-    fn end(&mut self, user_data: u64, result: Result<i32, Errno>) {
+    fn complete(&mut self, user_data: u64, result: Result<i32, Errno>) {
         if let Some(fd) = self.targets.remove(&user_data) {
-            let before = self.interest(fd);
+            let previous = self.interest(fd);
             self.waiting.remove(&(fd, user_data));
             // This fails only if the descriptor was never registered.
-            let _ = self.register(fd, before);
+            let _ = self.register(fd, previous);
         }
         self.completions
             .push_back(Completion::last(user_data, result.unwrap_or_else(|it| -it.raw_os_error())));
@@ -165,7 +165,7 @@ impl Epoll {
             self.completions.push_back(Completion { user_data, result, buffer, has_more: true });
         };
         // `AGAIN` means that the request stays pending.
-        let mut once = || match request {
+        let mut try_once = || match request {
             Request::Accept(fd) => {
                 report(
                     rustix::net::accept_with(borrow(fd), SocketFlags::CLOEXEC)?.into_raw_fd(),
@@ -200,8 +200,11 @@ impl Epoll {
             }
             Request::Poll(..) | Request::Cancel(_) | Request::Nop => Ok(Some(0)),
         };
-        let end = (0..REPEAT_COUNT_MAX).find_map(|_| once().transpose());
-        end.filter(|end| *end != Err(Errno::AGAIN)).map(|end| self.end(user_data, end)).is_some()
+        let complete = (0..REPEAT_COUNT_MAX).find_map(|_| try_once().transpose());
+        complete
+            .filter(|complete| *complete != Err(Errno::AGAIN))
+            .map(|complete| self.complete(user_data, complete))
+            .is_some()
     }
 }
 

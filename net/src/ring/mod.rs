@@ -305,8 +305,8 @@ impl DataRing {
     /// Panics if an active watch already uses the token.
     pub fn watch(&mut self, descriptor: Arc<OwnedFd>, interest: Interest, token: u32) {
         let poll = Request::Poll(descriptor.as_raw_fd(), interest);
-        let before = self.watched.insert(token, descriptor);
-        assert!(before.is_none(), "a token has one watch at a time");
+        let previous = self.watched.insert(token, descriptor);
+        assert!(previous.is_none(), "a token has one watch at a time");
         self.push(poll, Operation::Watch, ConnectionId { slot: token, generation: 0 });
     }
 
@@ -611,9 +611,10 @@ impl Drop for DataRing {
         // The wait is bounded. The kernel ends any remaining operations when the ring is closed.
         for _ in 0..1_000 {
             let is_accepting = self.listeners.iter().any(|listener| listener.is_accepting);
-            let done = self.connections.ids().is_empty() && !is_accepting && !self.doorbell_armed;
-            let is_quiet = self.foreign_count == 0 && self.watched.is_empty();
-            if (done && is_quiet) || self.drain_once() {
+            let are_sockets_closed =
+                self.connections.ids().is_empty() && !is_accepting && !self.doorbell_armed;
+            let has_no_owner_operations = self.foreign_count == 0 && self.watched.is_empty();
+            if (are_sockets_closed && has_no_owner_operations) || self.drain_once() {
                 break;
             }
         }

@@ -104,9 +104,9 @@ fn bytes_go_in_and_out_in_order() {
     assert!(matches!(world.next(), Event::Sent(of, empty) if of == id && empty.is_empty()));
     world.ring.send(id, b"bye".to_vec());
     world.ring.turn(Wait::No).unwrap();
-    let mut answer = [0; 8];
-    client.read_exact(&mut answer).unwrap();
-    assert_eq!(&answer, b"good bye");
+    let mut reply = [0; 8];
+    client.read_exact(&mut reply).unwrap();
+    assert_eq!(&reply, b"good bye");
 }
 
 /// Checks that the send in flight completes and that the client receives `expected`.
@@ -125,9 +125,9 @@ fn assert_arrives(world: &mut World, mut client: TcpStream, id: ConnectionId, ex
 fn reply_larger_than_socket_buffers_arrives_intact() {
     let mut world = World::new();
     let (client, id) = world.connect();
-    let answer: Vec<u8> = (0..32_u32 << 20).map(|i| (i % 251) as u8).collect();
-    let expected = answer.clone();
-    world.ring.send(id, answer);
+    let reply: Vec<u8> = (0..32_u32 << 20).map(|i| (i % 251) as u8).collect();
+    let expected = reply.clone();
+    world.ring.send(id, reply);
     assert_arrives(&mut world, client, id, expected);
 }
 
@@ -384,9 +384,9 @@ fn half_closed_client_still_gets_its_reply() {
     assert!(matches!(world.next(), Event::Sent(of, _) if of == id));
     world.ring.close(id);
     assert!(matches!(world.next(), Event::Closed(_)));
-    let mut answer = Vec::new();
-    client.read_to_end(&mut answer).unwrap();
-    assert_eq!(answer, b"answer");
+    let mut reply = Vec::new();
+    client.read_to_end(&mut reply).unwrap();
+    assert_eq!(reply, b"answer");
 }
 
 #[test]
@@ -442,9 +442,9 @@ fn many_rings_leave_no_descriptor_behind() {
     }
     // Other tests in this process hold descriptors temporarily, but a leak of one per round would
     // persist.
-    let begun_at = Instant::now();
+    let started_at = Instant::now();
     while count() >= before + 50 {
-        assert!(begun_at.elapsed() < LIMIT, "{before} descriptors became {}", count());
+        assert!(started_at.elapsed() < LIMIT, "{before} descriptors became {}", count());
         std::thread::yield_now();
     }
 }

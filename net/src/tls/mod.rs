@@ -70,21 +70,21 @@ struct Current {
 impl Current {
     fn read(files: &Files, now: Instant) -> Result<Self, String> {
         let (changed_at, config) = (files.changed_at(), Arc::new(files.read()?));
-        let ends = certificates(&files.certificate)?;
-        let ends_at = ends.iter().filter_map(|it| ends_at(it)).min();
+        let presented_chain = certificates(&files.certificate)?;
+        let ends_at = presented_chain.iter().filter_map(|it| ends_at(it)).min();
         let ends_at = ends_at.ok_or("cannot read the expiry date of the certificate")?;
         Ok(Self { config, changed_at, checked_at: now, ends_at, warned_at: None })
     }
 
     /// Logs a warning if a certificate expires soon.
     fn warn(&mut self, now: Instant) {
-        let left = self.ends_at.duration_since(SystemTime::now()).unwrap_or_default();
+        let remaining = self.ends_at.duration_since(SystemTime::now()).unwrap_or_default();
         let is_warned =
             self.warned_at.is_some_and(|at| now.saturating_duration_since(at) < WARNING_INTERVAL);
-        if left < EXPIRY_WARNING_PERIOD && !is_warned {
+        if remaining < EXPIRY_WARNING_PERIOD && !is_warned {
             self.warned_at = Some(now);
             tracing::warn!(
-                days = left.as_secs() / 86_400,
+                days = remaining.as_secs() / 86_400,
                 "the TLS certificate for clients expires soon"
             );
         }
@@ -167,14 +167,15 @@ impl Files {
 
 /// Reads all certificates from a PEM file. Fails if it has none.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let wrong = |problem: String| format!("{}: {problem}", path.display());
-    let found = CertificateDer::pem_file_iter(path).map_err(|error| wrong(error.to_string()))?;
-    let found: Result<Vec<_>, _> = found.collect();
-    let found = found.map_err(|error| wrong(error.to_string()))?;
-    if found.is_empty() {
-        Err(wrong("the file contains no certificate".to_owned()))
+    let file_error = |problem: String| format!("{}: {problem}", path.display());
+    let parsed =
+        CertificateDer::pem_file_iter(path).map_err(|error| file_error(error.to_string()))?;
+    let parsed: Result<Vec<_>, _> = parsed.collect();
+    let parsed = parsed.map_err(|error| file_error(error.to_string()))?;
+    if parsed.is_empty() {
+        Err(file_error("the file contains no certificate".to_owned()))
     } else {
-        Ok(found)
+        Ok(parsed)
     }
 }
 
@@ -203,11 +204,11 @@ impl Identity {
     /// Never, because the configuration was validated when it was loaded.
     #[must_use]
     pub fn accept(&self, now: Instant) -> Secure {
-        Secure::new(self.begin(now).into())
+        Secure::new(self.new_connection(now).into())
     }
 
     /// Creates a server connection, first reloading the files if they have changed.
-    fn begin(&self, now: Instant) -> ServerConnection {
+    fn new_connection(&self, now: Instant) -> ServerConnection {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if now.saturating_duration_since(current.checked_at) >= CHECK_INTERVAL {
             current.checked_at = now;
@@ -268,25 +269,25 @@ impl Secure {
     /// Returns the names in the peer's certificate, which are empty if it presented none.
     #[must_use]
     pub fn names(&self, kind: NameKind) -> Vec<String> {
-        let shown = self.connection.peer_certificates().and_then(<[_]>::first);
-        shown.map_or_else(Vec::new, |it| names(it, kind))
+        let presented = self.connection.peer_certificates().and_then(<[_]>::first);
+        presented.map_or_else(Vec::new, |it| names(it, kind))
     }
 
-    /// Processes bytes from the socket and appends the decrypted data to `plain`.
+    /// Processes bytes from the socket and appends the decrypted data to `plaintext`.
     ///
     /// # Errors
     ///
     /// Fails if the bytes are not valid TLS. The connection is then unusable, and
     /// [`Secure::take_output`] returns the alert for the peer.
-    pub fn open(&mut self, mut bytes: &[u8], plain: &mut Vec<u8>) -> Result<(), String> {
+    pub fn open(&mut self, mut bytes: &[u8], plaintext: &mut Vec<u8>) -> Result<(), String> {
         while !bytes.is_empty() {
             // Reading from memory fails only if more is buffered than a record can hold.
             self.connection.read_tls(&mut bytes).map_err(|error| error.to_string())?;
             let state = self.connection.process_new_packets().map_err(|error| error.to_string())?;
             self.has_ended |= state.peer_has_closed();
-            let before = plain.len();
-            plain.resize(before + state.plaintext_bytes_to_read(), 0);
-            let read = self.connection.reader().read_exact(&mut plain[before..]);
+            let start_len = plaintext.len();
+            plaintext.resize(start_len + state.plaintext_bytes_to_read(), 0);
+            let read = self.connection.reader().read_exact(&mut plaintext[start_len..]);
             read.map_err(|error| error.to_string())?;
         }
         Ok(())
@@ -298,8 +299,8 @@ impl Secure {
     ///
     /// Never: writing to memory does not fail.
     #[must_use]
-    pub fn seal(&mut self, plain: &[u8]) -> Vec<u8> {
-        self.connection.writer().write_all(plain).expect("the TLS buffer is unbounded");
+    pub fn seal(&mut self, plaintext: &[u8]) -> Vec<u8> {
+        self.connection.writer().write_all(plaintext).expect("the TLS buffer is unbounded");
         self.take_output()
     }
 

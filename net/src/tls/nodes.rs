@@ -26,8 +26,9 @@ use rustls::{
 use super::Secure;
 
 /// The DER prefixes of an Ed25519 public key and secret key (RFC 8410).
-const PUBLIC: [u8; 12] = [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
-const SECRET: [u8; 16] = [
+const PUBLIC_KEY_PREFIX: [u8; 12] =
+    [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
+const SECRET_KEY_PREFIX: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
 
@@ -47,22 +48,24 @@ impl Nodes {
     #[must_use]
     pub fn new(secret: &[u8; 32], public: &[u8; 32]) -> Self {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let secret = PrivatePkcs8KeyDer::from([&SECRET[..], secret].concat());
+        let secret = PrivatePkcs8KeyDer::from([&SECRET_KEY_PREFIX[..], secret].concat());
         let key = provider.key_provider.load_private_key(PrivateKeyDer::Pkcs8(secret));
         let key = key.expect("any 32 bytes are a secret key");
-        let public = CertificateDer::from([&PUBLIC[..], public].concat());
+        let public = CertificateDer::from([&PUBLIC_KEY_PREFIX[..], public].concat());
         assert_eq!(
             key.public_key().as_deref(),
             Some(&*public),
             "the public key matches the private key"
         );
-        let own = Arc::new(CertifiedKey::new(vec![public], key));
+        let certified_key = Arc::new(CertifiedKey::new(vec![public], key));
         let any = Arc::new(AnyKey(Arc::clone(&provider)));
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
             .expect("the crypto provider supports TLS 1.3")
             .with_client_cert_verifier(Arc::clone(&any) as Arc<dyn ClientCertVerifier>)
-            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&own))));
+            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(
+                &certified_key,
+            ))));
         // Disable resumption, so that every connection proves the keys again.
         server.send_tls13_tickets = 0;
         let mut client = ClientConfig::builder_with_provider(provider)
@@ -70,7 +73,9 @@ impl Nodes {
             .expect("the crypto provider supports TLS 1.3")
             .dangerous()
             .with_custom_certificate_verifier(any)
-            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(own)));
+            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(
+                certified_key,
+            )));
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
         Self { server: Arc::new(server), client: Arc::new(client) }
@@ -114,8 +119,8 @@ impl Nodes {
 
 /// Extracts the peer's key from the identity that it presented on a QUIC connection.
 #[cfg(feature = "quic")]
-pub(crate) fn quic_key(shown: Box<dyn std::any::Any>) -> Option<[u8; 32]> {
-    key_of(shown.downcast::<Vec<CertificateDer<'static>>>().ok()?.first()?)
+pub(crate) fn quic_key(presented: Box<dyn std::any::Any>) -> Option<[u8; 32]> {
+    key_of(presented.downcast::<Vec<CertificateDer<'static>>>().ok()?.first()?)
 }
 
 /// Accepts any key for which the peer proves possession of the secret.
@@ -135,7 +140,7 @@ impl AnyKey {
     }
 }
 
-fn too_old() -> Error {
+fn tls12_error() -> Error {
     Error::General("connections between nodes require TLS 1.3".to_owned())
 }
 
@@ -157,7 +162,7 @@ impl ServerCertVerifier for AnyKey {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(too_old())
+        Err(tls12_error())
     }
 
     fn verify_tls13_signature(
@@ -198,7 +203,7 @@ impl ClientCertVerifier for AnyKey {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        Err(too_old())
+        Err(tls12_error())
     }
 
     fn verify_tls13_signature(
@@ -220,8 +225,8 @@ impl ClientCertVerifier for AnyKey {
 }
 
 /// Extracts the raw public key that a peer presented instead of a certificate.
-pub(super) fn key_of(shown: &[u8]) -> Option<[u8; 32]> {
-    shown.strip_prefix(&PUBLIC)?.try_into().ok()
+pub(super) fn key_of(presented: &[u8]) -> Option<[u8; 32]> {
+    presented.strip_prefix(&PUBLIC_KEY_PREFIX)?.try_into().ok()
 }
 
 #[cfg(test)]
@@ -247,11 +252,11 @@ mod tests {
     }
 
     /// Passes the output of each end to the other, until neither has any.
-    fn pass(one: &mut Secure, other: &mut Secure, said: &mut [Vec<u8>; 2]) {
+    fn pass(one: &mut Secure, other: &mut Secure, received: &mut [Vec<u8>; 2]) {
         while one.has_output() || other.has_output() {
             let (from_one, from_other) = (one.take_output(), other.take_output());
-            other.open(&from_one, &mut said[1]).expect("it can be read");
-            one.open(&from_other, &mut said[0]).expect("it can be read");
+            other.open(&from_one, &mut received[1]).expect("it can be read");
+            one.open(&from_other, &mut received[0]).expect("it can be read");
         }
     }
 
@@ -260,18 +265,18 @@ mod tests {
     #[test]
     fn handshake_exchanges_keys_and_keeps_early_data() {
         let [one, other] = KEYS.map(|(secret, public)| Nodes::new(&bytes(secret), &bytes(public)));
-        let (mut dialled, mut accepted, mut said) =
+        let (mut dialled, mut accepted, mut received) =
             (one.dial(), other.accept(), Default::default());
         let hello = dialled.seal(b"hello");
         accepted.open(&hello, &mut Vec::new()).expect("it begins");
-        pass(&mut dialled, &mut accepted, &mut said);
-        assert_eq!(said, [Vec::new(), b"hello".to_vec()]);
+        pass(&mut dialled, &mut accepted, &mut received);
+        assert_eq!(received, [Vec::new(), b"hello".to_vec()]);
         assert_eq!(dialled.node_key(), Some(bytes(KEYS[1].1)));
         assert_eq!(accepted.node_key(), Some(bytes(KEYS[0].1)));
-        let answer = accepted.seal(b"well");
-        assert!(!answer.windows(4).any(|window| window == b"well"));
-        dialled.open(&answer, &mut said[0]).expect("it can be read");
-        assert_eq!(said[0], b"well");
+        let reply = accepted.seal(b"well");
+        assert!(!reply.windows(4).any(|window| window == b"well"));
+        dialled.open(&reply, &mut received[0]).expect("it can be read");
+        assert_eq!(received[0], b"well");
     }
 
     #[test]

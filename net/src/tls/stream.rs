@@ -24,7 +24,7 @@ impl Identity {
     /// Creates the server end for an accepted socket. The handshake runs on the first read.
     #[must_use]
     pub fn serve(&self, socket: TcpStream) -> Stream {
-        let connection = self.begin(Instant::now());
+        let connection = self.new_connection(Instant::now());
         Stream(End::Server(Box::new(StreamOwned::new(connection, socket))))
     }
 }

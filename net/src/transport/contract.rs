@@ -113,9 +113,9 @@ const fn flags(ready: Interest) -> PollFlags {
 
 /// Waits up to `limit` until one of the descriptors is ready. Returns true if one is.
 fn is_ready(waiting: &mut [PollFd<'_>], limit: Duration) -> bool {
-    let until = Instant::now() + limit;
+    let deadline = Instant::now() + limit;
     loop {
-        let left = until.saturating_duration_since(Instant::now());
+        let left = deadline.saturating_duration_since(Instant::now());
         let left = Timespec::try_from(left).expect("the timeout fits into a timespec");
         match poll(waiting, Some(&left)) {
             Ok(count) => return count > 0,
@@ -125,9 +125,9 @@ fn is_ready(waiting: &mut [PollFd<'_>], limit: Duration) -> bool {
     }
 }
 
-fn wait(what: &str, descriptor: &impl AsFd, flags: PollFlags) {
+fn wait(context: &str, descriptor: &impl AsFd, flags: PollFlags) {
     let is_ready = is_ready(&mut [PollFd::new(descriptor, flags)], DEADLINE);
-    assert!(is_ready, "{what}: timed out after {DEADLINE:?}");
+    assert!(is_ready, "{context}: timed out after {DEADLINE:?}");
 }
 
 /// Returns the pseudo-random byte at `position` of a test stream, so that no two pieces look alike.
@@ -157,8 +157,12 @@ fn read(socket: &OwnedFd, position: usize) -> Option<usize> {
     match rustix::net::recv(socket, &mut buffer, RecvFlags::DONTWAIT) {
         Ok((0, _)) => None,
         Ok((len, _)) => {
-            let wrong = (0..len).find(|at| buffer[*at] != byte_at(position + at));
-            assert_eq!(wrong.map(|at| position + at), None, "order: wrong byte at this position");
+            let mismatch = (0..len).find(|at| buffer[*at] != byte_at(position + at));
+            assert_eq!(
+                mismatch.map(|at| position + at),
+                None,
+                "order: wrong byte at this position"
+            );
             Some(len)
         }
         Err(Errno::AGAIN | Errno::INTR) => Some(0),
@@ -167,43 +171,48 @@ fn read(socket: &OwnedFd, position: usize) -> Option<usize> {
 }
 
 /// Writes the first `end` bytes, which the stream must accept without a reader.
-fn write_all(what: &str, writer: &OwnedFd, end: usize) {
+fn write_all(context: &str, writer: &OwnedFd, end: usize) {
     let mut written = 0;
     while written < end {
         let count = write(writer, written, end);
-        let count = count.unwrap_or_else(|| panic!("{what}: the stream has ended for its writer"));
+        let count =
+            count.unwrap_or_else(|| panic!("{context}: the stream has ended for its writer"));
         written += count;
         if count == 0 {
-            wait(what, writer, PollFlags::OUT);
+            wait(context, writer, PollFlags::OUT);
         }
     }
 }
 
-/// Writes the bytes in `written..end`, and reads and verifies those in `seen..end`.
-fn carry([writer, reader]: [&OwnedFd; 2], mut written: usize, mut seen: usize, end: usize) {
-    while seen < end {
+/// Writes the bytes in `written..end`, and reads and verifies those in `verified..end`.
+fn transfer([writer, reader]: [&OwnedFd; 2], mut written: usize, mut verified: usize, end: usize) {
+    while verified < end {
         let wrote = if written < end { write(writer, written, end) } else { Some(0) };
         let wrote = wrote.expect("order: the stream has ended for its writer");
-        let count = read(reader, seen).expect("order: the stream has ended before its last byte");
-        (written, seen) = (written + wrote, seen + count);
+        let count =
+            read(reader, verified).expect("order: the stream has ended before its last byte");
+        (written, verified) = (written + wrote, verified + count);
         if wrote + count == 0 {
             let flags = if written < end { PollFlags::OUT } else { PollFlags::empty() };
             let mut both = [PollFd::new(reader, PollFlags::IN), PollFd::new(writer, flags)];
-            assert!(is_ready(&mut both, DEADLINE), "order: byte {seen} of {end} does not arrive");
+            assert!(
+                is_ready(&mut both, DEADLINE),
+                "order: byte {verified} of {end} does not arrive"
+            );
         }
     }
 }
 
 /// Reads a stream to its end, which must be at offset `end`.
-fn read_to_end(what: &str, reader: &OwnedFd, end: usize) {
-    let mut seen = 0;
-    while let Some(count) = read(reader, seen) {
-        seen += count;
+fn read_to_end(context: &str, reader: &OwnedFd, end: usize) {
+    let mut verified = 0;
+    while let Some(count) = read(reader, verified) {
+        verified += count;
         if count == 0 {
-            wait(what, reader, PollFlags::IN);
+            wait(context, reader, PollFlags::IN);
         }
     }
-    assert_eq!(seen, end, "{what}: bytes that arrived before the end");
+    assert_eq!(verified, end, "{context}: bytes that arrived before the end");
 }
 
 fn idle_endpoint_has_nothing_to_accept(ends: &[End; 2]) {
@@ -221,11 +230,11 @@ fn idle_endpoint_has_nothing_to_accept(ends: &[End; 2]) {
 
 fn bytes_arrive_once_and_in_order([one, other]: &[End; 2]) {
     let [dialled, accepted] = one.connect(other);
-    let [second, seconds] = other.connect(one);
-    carry([&accepted, &dialled], 0, 0, 1);
-    carry([&dialled, &accepted], 0, 0, 6 << 20);
-    carry([&second, &seconds], 0, 0, 100_000);
-    carry([&accepted, &dialled], 1, 1, 3 << 20);
+    let [second, second_accepted] = other.connect(one);
+    transfer([&accepted, &dialled], 0, 0, 1);
+    transfer([&dialled, &accepted], 0, 0, 6 << 20);
+    transfer([&second, &second_accepted], 0, 0, 100_000);
+    transfer([&accepted, &dialled], 1, 1, 3 << 20);
 }
 
 fn backpressure_is_per_stream([one, other]: &[End; 2]) {
@@ -240,9 +249,9 @@ fn backpressure_is_per_stream([one, other]: &[End; 2]) {
             break;
         }
     }
-    let [second, seconds] = one.connect(other);
-    carry([&second, &seconds], 0, 0, 1 << 20);
-    carry([&writer, &reader], written, 0, written + 100_000);
+    let [second, second_accepted] = one.connect(other);
+    transfer([&second, &second_accepted], 0, 0, 1 << 20);
+    transfer([&writer, &reader], written, 0, written + 100_000);
 }
 
 fn half_closed_stream_still_receives([one, other]: &[End; 2]) {
@@ -256,20 +265,23 @@ fn half_closed_stream_still_receives([one, other]: &[End; 2]) {
 
 fn data_before_close_is_delivered([one, other]: &[End; 2]) {
     let [closed, left] = one.connect(other);
-    carry([&left, &closed], 0, 0, 10);
+    transfer([&left, &closed], 0, 0, 10);
     write_all("close", &closed, SHORT_BYTES);
     drop(closed);
     read_to_end("close", &left, SHORT_BYTES);
-    let until = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + DEADLINE;
     while write(&left, 0, 1_000).is_some() {
-        assert!(Instant::now() < until, "close: writes keep succeeding after the peer has closed");
+        assert!(
+            Instant::now() < deadline,
+            "close: writes keep succeeding after the peer has closed"
+        );
         is_ready(&mut [PollFd::new(&left, PollFlags::OUT)], RESEND_INTERVAL);
     }
 }
 
 fn dial_to_closed_port_fails([one, _]: &[End; 2]) {
-    let nobody = free_address(Ipv4Addr::LOCALHOST.into()).expect("a free port");
-    if let Ok(dialled) = one.endpoint.streams.dial(nobody) {
+    let closed_address = free_address(Ipv4Addr::LOCALHOST.into()).expect("a free port");
+    if let Ok(dialled) = one.endpoint.streams.dial(closed_address) {
         wait("dial: to a closed port", &dialled.socket, flags(dialled.ready));
         assert!(
             one.endpoint.streams.finish(&dialled.socket).is_err(),
@@ -291,11 +303,15 @@ fn datagrams_arrive_intact_or_not_at_all([one, other]: &[End; 2]) {
 
 /// Sends a datagram until it has arrived, and returns the sender's address.
 fn send_until_it_arrives(from: &End, to: &End, address: SocketAddr, bytes: &[u8]) -> SocketAddr {
-    let until = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + DEADLINE;
     let datagrams = &to.endpoint.datagrams;
     let mut buffer = [0; 2 * DATAGRAM_BYTES_MAX];
     loop {
-        assert!(Instant::now() < until, "datagrams: no datagram of {} bytes arrived", bytes.len());
+        assert!(
+            Instant::now() < deadline,
+            "datagrams: no datagram of {} bytes arrived",
+            bytes.len()
+        );
         from.endpoint.datagrams.send(address, bytes);
         while is_ready(&mut [PollFd::new(datagrams.descriptor(), PollFlags::IN)], RESEND_INTERVAL) {
             let Some((len, sender)) = datagrams.receive(&mut buffer) else { continue };
@@ -311,8 +327,8 @@ fn send_until_it_arrives(from: &End, to: &End, address: SocketAddr, bytes: &[u8]
 
 fn both_ends_have_proven_their_keys([one, other]: &[End; 2]) {
     let sockets = one.connect(other);
-    for (socket, (own, peer)) in sockets.iter().zip([(one, other), (other, one)]) {
-        let key = own.endpoint.streams.proven_key(socket.as_fd());
+    for (socket, (local, peer)) in sockets.iter().zip([(one, other), (other, one)]) {
+        let key = local.endpoint.streams.proven_key(socket.as_fd());
         let expected = peer.options.identity.public().0;
         assert_eq!(key, Some(expected), "keys: the proven key is not the peer's");
     }

@@ -12,14 +12,14 @@ const LOG_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct MismatchLog(Cell<Option<Instant>>);
 
 impl MismatchLog {
-    /// Logs that a node was refused. `what` describes the mismatch.
-    pub(super) fn report(&self, from: SocketAddr, what: &str) {
+    /// Logs that a node was refused. `description` describes the mismatch.
+    pub(super) fn report(&self, from: SocketAddr, description: &str) {
         let now = Instant::now();
         if self.0.get().is_some_and(|at| now.saturating_duration_since(at) < LOG_INTERVAL) {
             return;
         }
         self.0.set(Some(now));
         let from = from.ip().to_canonical();
-        tracing::warn!(%from, "{what}: `transport` must be the same on all nodes");
+        tracing::warn!(%from, "{description}: `transport` must be the same on all nodes");
     }
 }

@@ -42,9 +42,9 @@ pub fn read_preamble(socket: &OwnedFd) -> First {
         Ok((0, _)) => return First::Nobody,
         Ok((len, _)) if len < preamble::BYTES => {
             // Reject immediately if the bytes so far cannot be the start of a preamble.
-            let begun = Preamble::new(0, false).encode();
-            let known = len.min(6);
-            return if bytes[..known] == begun[..known] {
+            let expected = Preamble::new(0, false).encode();
+            let prefix_len = len.min(6);
+            return if bytes[..prefix_len] == expected[..prefix_len] {
                 First::Incomplete
             } else {
                 First::Nobody

@@ -393,8 +393,8 @@ pub fn record_is_absent_once_expired(open: Open<'_>) {
         let expires_at = START + Duration::from_millis(1_500);
         let before = START + Duration::from_millis(1_499);
         let token = token_of(b"k");
-        let mortal = Mutation { expires_at: Some(expires_at), ..set(b"k", b"v", 1) };
-        apply(&mut *store, &mortal, START);
+        let expiring = Mutation { expires_at: Some(expires_at), ..set(b"k", b"v", 1) };
+        apply(&mut *store, &expiring, START);
         assert_eq!(store.stats().expiring_key_count, 1);
         assert_eq!(store.stats().expiry_sum_ms, u128::from(expires_at.as_millis()));
         let record = Record {
@@ -413,8 +413,8 @@ pub fn record_is_absent_once_expired(open: Open<'_>) {
         assert_eq!(store.get(token, b"k", expires_at), Lookup::Absent);
         assert_eq!(store.get(token, b"k", expires_at), Lookup::Absent);
         // When tombstones are kept, reading an expired record does not remove it.
-        let left = usize::from(tombstones == Tombstones::Keep);
-        assert_eq!(collect(&mut *store, 1_000, expires_at), left);
+        let remaining = usize::from(tombstones == Tombstones::Keep);
+        assert_eq!(collect(&mut *store, 1_000, expires_at), remaining);
         let stats = store.stats();
         assert_eq!((stats.expired_count, stats.key_count, stats.expiring_key_count), (1, 0, 0));
         assert_eq!(apply(&mut *store, &set(b"k", b"new", 2), expires_at), WON_NEW);
@@ -437,9 +437,9 @@ pub fn expired_records_are_reclaimed_without_reads(open: Open<'_>) {
         for step in 0..20 {
             let now = START + Duration::from_millis(step * 50);
             for _ in 0..1_000 {
-                let some = store.collect_expired(200, now);
-                assert!(some <= 300, "{some} collected with a budget of 200 slots");
-                collected += some as u64;
+                let reclaimed = store.collect_expired(200, now);
+                assert!(reclaimed <= 300, "{reclaimed} collected with a budget of 200 slots");
+                collected += reclaimed as u64;
             }
             let due = (0..KEY_COUNT).filter(|n| n % 2 == 0 && n % 10 * 100 < step * 50).count();
             assert_eq!(collected, due as u64, "step {step}");
@@ -456,8 +456,8 @@ pub fn already_expired_mutation_deletes(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         apply(&mut *store, &set(b"k", b"v", 1), START);
-        let dead = Mutation { expires_at: Some(START), ..set(b"k", b"w", 3) };
-        assert_eq!(apply(&mut *store, &dead, START), WON_OVER);
+        let expired = Mutation { expires_at: Some(START), ..set(b"k", b"w", 3) };
+        assert_eq!(apply(&mut *store, &expired, START), WON_OVER);
         assert_eq!(value_of(&mut *store, b"k", START), None);
         assert_eq!(apply(&mut *store, &set(b"k", b"x", 2), START), Applied::Superseded);
         collect(&mut *store, 1_000, START);
@@ -484,14 +484,14 @@ pub fn scan_visits_records_once_in_token_order(open: Open<'_>) {
 
 /// A record that exists throughout a scan is visited once, despite concurrent inserts and deletes.
 pub fn scan_finds_stable_keys_during_writes(open: Open<'_>) {
-    const STAY_COUNT: u64 = 2_000;
+    const STABLE_COUNT: u64 = 2_000;
     let mut store = open(&options(Tombstones::Drop));
-    for number in 0..STAY_COUNT {
+    for number in 0..STABLE_COUNT {
         apply(&mut *store, &set(&key(number), b"v", 1), START);
     }
     let mut visits: BTreeMap<Vec<u8>, u32> = BTreeMap::new();
     let mut from = Some(Token::MIN);
-    let mut number = STAY_COUNT;
+    let mut number = STABLE_COUNT;
     while let Some(token) = from {
         from = step(&mut *store, token, 30, START, &mut |entry| {
             *visits.entry(entry.key.to_vec()).or_default() += 1;
@@ -499,16 +499,16 @@ pub fn scan_finds_stable_keys_during_writes(open: Open<'_>) {
         // Alternate between phases of growth and shrinkage.
         for _ in 0..60 {
             number += 1;
-            let (is_growing, back) =
+            let (is_growing, old_number) =
                 ((number / 4_000).is_multiple_of(2), number.saturating_sub(4_000));
             if is_growing {
                 apply(&mut *store, &set(&key(number), b"v", number), START);
-            } else if back > STAY_COUNT {
-                apply(&mut *store, &delete(&key(back), number), START);
+            } else if old_number > STABLE_COUNT {
+                apply(&mut *store, &delete(&key(old_number), number), START);
             }
         }
     }
-    for number in 0..STAY_COUNT {
+    for number in 0..STABLE_COUNT {
         assert_eq!(visits.get(&key(number)), Some(&1), "key {number}");
     }
     assert!(visits.values().all(|visits| *visits == 1));
@@ -543,10 +543,10 @@ pub fn clear_removes_only_older_records(open: Open<'_>) {
             apply(&mut *store, &set(&key(number), b"v", number), START);
         }
         store.clear(version(2_990)).expect("there is free space");
-        let mut left: Vec<_> =
+        let mut remaining: Vec<_> =
             scan_all(&mut *store, 100, START).into_iter().map(|it| it.1).collect();
-        left.sort_unstable();
-        assert_eq!(left, (2_991..=3_000).map(key).collect::<Vec<_>>());
+        remaining.sort_unstable();
+        assert_eq!(remaining, (2_991..=3_000).map(key).collect::<Vec<_>>());
         assert_eq!(store.stats().key_count, 10);
         for number in [1, 2_990] {
             let late = set(b"late", b"v", number);
@@ -568,17 +568,17 @@ pub fn clear_removes_only_older_records(open: Open<'_>) {
 
 /// An admitted batch is applied in full; a rejected batch changes nothing.
 pub fn batch_is_applied_atomically(open: Open<'_>) {
-    const BOUND: u64 = 64 << 10;
-    let options = Options { memory_bytes_max: Some(BOUND), ..options(Tombstones::Drop) };
+    const LIMIT: u64 = 64 << 10;
+    let options = Options { memory_bytes_max: Some(LIMIT), ..options(Tombstones::Drop) };
     let mut store = open(&options);
     apply(&mut *store, &set(&key(1), b"old", 1), START);
     apply(&mut *store, &set(&key(2), b"old", 2), START);
     let keys: Vec<Vec<u8>> = (0..5_000).map(key).collect();
-    let many: Vec<_> = (10..)
+    let large_batch: Vec<_> = (10..)
         .zip(&keys)
         .map(|(number, key)| (token_of(key), set(key, &[3; 40], number)))
         .collect();
-    match admit(&mut *store, &many) {
+    match admit(&mut *store, &large_batch) {
         // A store that needs no memory per key can accept the batch.
         Ok(()) => {}
         refused => assert!(matches!(refused, Err(Error::OutOfMemory { .. })), "{refused:?}"),
@@ -586,13 +586,13 @@ pub fn batch_is_applied_atomically(open: Open<'_>) {
     assert_eq!(store.stats().key_count, 2);
     // The deletion is older than the mutations that follow it, so a store that drops tombstones
     // must not reject those.
-    let few = [
+    let small_batch = [
         (token_of(&keys[1]), set(&keys[1], b"new", 10)),
         (token_of(&keys[2]), delete(&keys[2], 11)),
         (token_of(&keys[3]), set(&keys[3], b"new", 12)),
     ];
-    admit(&mut *store, &few).expect("three records fit");
-    store.apply_all(&few, START);
+    admit(&mut *store, &small_batch).expect("three records fit");
+    store.apply_all(&small_batch, START);
     let found = [1, 2, 3].map(|number: usize| value_of(&mut *store, &keys[number], START));
     assert_eq!(found, [Some(b"new".to_vec()), None, Some(b"new".to_vec())]);
 }
@@ -609,8 +609,8 @@ fn admit(store: &mut dyn Storage, mutations: &[(Token, Mutation<'_>)]) -> Result
 /// A write that exceeds the memory limit is rejected and leaves its key unchanged, while a write
 /// that needs no additional memory succeeds. A store that needs no memory per key also passes.
 pub fn write_over_memory_limit_changes_nothing(open: Open<'_>) {
-    const BOUND: u64 = 64 << 10;
-    let options = Options { memory_bytes_max: Some(BOUND), ..options(Tombstones::Drop) };
+    const LIMIT: u64 = 64 << 10;
+    let options = Options { memory_bytes_max: Some(LIMIT), ..options(Tombstones::Drop) };
     let mut store = open(&options);
     let mut written = 0;
     let refused = loop {
@@ -619,16 +619,16 @@ pub fn write_over_memory_limit_changes_nothing(open: Open<'_>) {
             Ok(_) => written += 1,
             Err(error) => break error,
         }
-        assert!(store.stats().memory_bytes <= BOUND);
-        if written * 100 > 10 * BOUND {
+        assert!(store.stats().memory_bytes <= LIMIT);
+        if written * 100 > 10 * LIMIT {
             return;
         }
     };
     let Error::OutOfMemory { used_bytes, max_bytes, needed_bytes } = refused else {
         panic!("{refused}");
     };
-    assert_eq!((used_bytes, max_bytes), (store.stats().memory_bytes, BOUND));
-    assert!(used_bytes + needed_bytes > BOUND);
+    assert_eq!((used_bytes, max_bytes), (store.stats().memory_bytes, LIMIT));
+    assert!(used_bytes + needed_bytes > LIMIT);
     let first = key(0);
     let token = token_of(&first);
     if store.log_stats().is_none() {

@@ -37,12 +37,12 @@ fn step(
     }
 }
 
-/// Returns all keys of a range, calling `between` after each step.
+/// Returns all keys of a range, calling `after_step` after each step.
 fn scan_range(
     store: &mut dyn Storage,
     range: &KeyRange,
     now: WallTime,
-    mut between: impl FnMut(&mut dyn Storage, &[u8]),
+    mut after_step: impl FnMut(&mut dyn Storage, &[u8]),
 ) -> Option<Vec<Vec<u8>>> {
     let (mut range, mut all) = (range.clone(), Vec::new());
     loop {
@@ -50,7 +50,7 @@ fn scan_range(
         all.extend(keys);
         let Some(next) = next else { return Some(all) };
         assert!(next > range.first, "each step makes progress");
-        between(store, &next);
+        after_step(store, &next);
         range.first = next;
     }
 }
@@ -67,16 +67,17 @@ fn range_returns_live_keys_in_order(open: Open<'_>) {
             apply(&mut *store, &set(key, b"v", 1), START);
         }
         for number in 0..300 {
-            let (key, at) = (key(number), 10 * number + 10);
-            let ends = |at| Mutation { expires_at: Some(soon), ..set(&key, b"w", at) };
-            apply(&mut *store, &set(&key, b"v", at), START);
+            let (key, timestamp) = (key(number), 10 * number + 10);
+            let ends =
+                |timestamp| Mutation { expires_at: Some(soon), ..set(&key, b"w", timestamp) };
+            apply(&mut *store, &set(&key, b"v", timestamp), START);
             match number % 5 {
-                0 => _ = apply(&mut *store, &delete(&key, at + 1), START),
-                1 => _ = apply(&mut *store, &ends(at + 1), START),
+                0 => _ = apply(&mut *store, &delete(&key, timestamp + 1), START),
+                1 => _ = apply(&mut *store, &ends(timestamp + 1), START),
                 2 => {
                     // Set an expiry and then remove it.
-                    apply(&mut *store, &ends(at + 1), START);
-                    apply(&mut *store, &set(&key, b"x", at + 2), START);
+                    apply(&mut *store, &ends(timestamp + 1), START);
+                    apply(&mut *store, &set(&key, b"x", timestamp + 2), START);
                     live.push(key);
                 }
                 _ => live.push(key),
@@ -109,16 +110,16 @@ fn range_finds_stable_keys_during_writes(open: Open<'_>) {
     for number in 0..400 {
         apply(&mut *store, &set(&key(number), b"v", number + 1), START);
     }
-    let (mut at, mut deleted) = (1_000, Vec::new());
+    let (mut timestamp, mut deleted) = (1_000, Vec::new());
     let found = scan_range(&mut *store, &KeyRange::default(), START, |store, next| {
-        at += 1;
-        let number = at * 37 % 400;
+        timestamp += 1;
+        let number = timestamp * 37 % 400;
         if number % 2 == 0 {
-            apply(store, &delete(&key(number), at), START);
+            apply(store, &delete(&key(number), timestamp), START);
             deleted.extend((*key(number) >= *next).then(|| key(number)));
         } else {
-            apply(store, &set(&key(number), b"w", at), START);
-            apply(store, &set(format!("{number}").as_bytes(), b"new", at), START);
+            apply(store, &set(&key(number), b"w", timestamp), START);
+            apply(store, &set(format!("{number}").as_bytes(), b"new", timestamp), START);
         }
     });
     let Some(found) = found else { return };

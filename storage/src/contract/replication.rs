@@ -29,12 +29,12 @@ pub(super) fn check(open: Open<'_>) {
 }
 
 /// The accepted record of a key: version, value and expiry.
-type Known = Option<(Version, Option<Vec<u8>>, Option<WallTime>)>;
+type AcceptedState = Option<(Version, Option<Vec<u8>>, Option<WallTime>)>;
 
-fn accepted_of(store: &mut dyn Storage, key: &[u8]) -> Known {
+fn accepted_of(store: &mut dyn Storage, key: &[u8]) -> AcceptedState {
     let token = token_of(key);
     let mut tickets = Vec::new();
-    let known = loop {
+    let state = loop {
         let on_disk = match store.accepted(token, key) {
             Accepted::Nothing => break None,
             Accepted::Deleted(version) => break Some((version, None, None)),
@@ -52,21 +52,24 @@ fn accepted_of(store: &mut dyn Storage, key: &[u8]) -> Known {
         assert!(on_disk.is_none_or(|on_disk| loaded == Ok(on_disk)));
     };
     tickets.into_iter().for_each(|ticket| store.release(ticket));
-    known
+    state
 }
 
 /// Passes all accepted records of a store to `visit`, in steps of `budget`.
 fn scan_accepted(store: &mut dyn Storage, budget: usize, visit: &mut dyn FnMut(&Mutation<'_>)) {
     let mut from = Some(Token::MIN);
-    let mut shown_to = None;
+    let mut last_visited = None;
     while let Some(token) = from {
         let mut tickets = Vec::new();
         let next = loop {
             let mut check_order = |mutation: &Mutation<'_>| {
-                let place = (token_of(mutation.key), mutation.key.to_vec());
-                assert!(place.0 >= token);
-                assert!(shown_to.as_ref().is_none_or(|last| *last < place), "in order, once");
-                shown_to = Some(place);
+                let position = (token_of(mutation.key), mutation.key.to_vec());
+                assert!(position.0 >= token);
+                assert!(
+                    last_visited.as_ref().is_none_or(|last| *last < position),
+                    "in order, once"
+                );
+                last_visited = Some(position);
                 visit(mutation);
             };
             match store.walk_accepted(token, budget, &mut |_, _| true, &mut check_order) {
@@ -111,28 +114,28 @@ fn version_scan_matches_mutation_scan(open: Open<'_>) {
     assert_eq!(versions, accepted);
     // The scan stops at the last token of the range.
     let (first, last) = (versions[100].0, versions[700].0);
-    let (mut some, mut from) = (Vec::new(), Some(first));
+    let (mut in_range, mut from) = (Vec::new(), Some(first));
     while let Some(token) = from {
-        let note = &mut |token, version| some.push((token, version));
-        from = store.walk_versions(Stretch { first: token, last }, 64, note);
+        let collect_version = &mut |token, version| in_range.push((token, version));
+        from = store.walk_versions(Stretch { first: token, last }, 64, collect_version);
         assert!(from.is_none_or(|next| next > token && next <= last));
     }
-    assert_eq!(some, versions[100..=700]);
+    assert_eq!(in_range, versions[100..=700]);
 
     let mut is_new = |_: Token, found: Version| found > version(KEY_COUNT);
-    let mut wanted = 0;
+    let mut visited_count = 0;
     let mut from = Some(Token::MIN);
     while let Some(token) = from {
         let mut check = |it: &Mutation<'_>| {
             assert!(it.version > version(KEY_COUNT));
-            wanted += 1;
+            visited_count += 1;
         };
         match store.walk_accepted(token, 100, &mut is_new, &mut check) {
             Step::Done(next) => from = next,
             Step::Loading(ticket) => wait_for(&mut *store, ticket),
         }
     }
-    assert_eq!(wanted, KEY_COUNT / 4);
+    assert_eq!(visited_count, KEY_COUNT / 4);
 }
 
 /// Purged token ranges, which have moved to other nodes, use no memory and can be written again
@@ -152,18 +155,18 @@ fn purged_range_leaves_no_trace(open: Open<'_>) {
         from = store.forget(at, last, 100);
         assert!(from.is_none_or(|next| next > at && next <= last), "the scan advances");
     }
-    let is_gone = |token: Token| (first..=last).contains(&token);
-    let mut left = 0;
+    let is_purged = |token: Token| (first..=last).contains(&token);
+    let mut remaining = 0;
     for number in 0..KEY_COUNT {
-        let known = accepted_of(&mut *store, &key(number));
-        assert_eq!(known.is_none(), is_gone(token_of(&key(number))), "key {number}");
-        left += u64::from(known.is_some());
+        let state = accepted_of(&mut *store, &key(number));
+        assert_eq!(state.is_none(), is_purged(token_of(&key(number))), "key {number}");
+        remaining += u64::from(state.is_some());
     }
     let stats = store.stats();
-    assert_eq!(stats.key_count + stats.tombstone_count, left);
+    assert_eq!(stats.key_count + stats.tombstone_count, remaining);
     // If the range moves back, the node receives all of its records again.
     for number in 0..KEY_COUNT {
-        apply_any(&mut *store, &set(&key(number), b"again", number + 1));
+        apply_or_superseded(&mut *store, &set(&key(number), b"again", number + 1));
     }
     let stats = store.stats();
     assert_eq!(stats.key_count + stats.tombstone_count, KEY_COUNT);
@@ -172,9 +175,9 @@ fn purged_range_leaves_no_trace(open: Open<'_>) {
 /// Tombstones and expired records up to a version are purged, and nothing else is.
 fn tombstones_are_purged_up_to_a_version(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
-    let ends_at = START + Duration::from_secs(1);
+    let deadline = START + Duration::from_secs(1);
     for number in 0..400 {
-        let expires_at = (number % 2 == 0).then_some(ends_at);
+        let expires_at = (number % 2 == 0).then_some(deadline);
         let name = key(number);
         let value = Mutation { expires_at, ..set(&name, b"value", number + 1) };
         apply(&mut *store, &value, START);
@@ -182,7 +185,7 @@ fn tombstones_are_purged_up_to_a_version(open: Open<'_>) {
     for number in 300..400 {
         apply(&mut *store, &delete(&key(number), number + 1_000), START);
     }
-    let late = ends_at + Duration::from_secs(1);
+    let late = deadline + Duration::from_secs(1);
     while collect(&mut *store, 1_000, late) > 0 {}
     assert_eq!((store.stats().key_count, store.stats().tombstone_count), (150, 250));
     wait_until_durable(&mut *store);
@@ -192,14 +195,14 @@ fn tombstones_are_purged_up_to_a_version(open: Open<'_>) {
     }
     for number in 0..400 {
         let is_dead = number % 2 == 0 || number >= 300;
-        let is_kept = !is_dead || number > 350;
-        let known = accepted_of(&mut *store, &key(number));
-        assert_eq!(known.is_some(), is_kept, "key {number}: {known:?}");
+        let is_retained = !is_dead || number > 350;
+        let state = accepted_of(&mut *store, &key(number));
+        assert_eq!(state.is_some(), is_retained, "key {number}: {state:?}");
     }
     assert_eq!((store.stats().key_count, store.stats().tombstone_count), (150, 49));
 }
 
-fn apply_any(store: &mut dyn Storage, mutation: &Mutation<'_>) {
+fn apply_or_superseded(store: &mut dyn Storage, mutation: &Mutation<'_>) {
     let applied = try_apply(store, mutation, START);
     assert!(matches!(applied, Ok(Applied::Won { .. } | Applied::Superseded)), "{applied:?}");
 }
@@ -211,12 +214,12 @@ fn accepted_records_include_tombstones(open: Open<'_>) {
     let expires_at = START + Duration::from_secs(1);
     assert_eq!(accepted_of(&mut *store, b"k"), None);
     apply(&mut *store, &Mutation { expires_at: Some(expires_at), ..set(b"k", b"v", 1) }, START);
-    let mortal = Some((version(1), Some(b"v".to_vec()), Some(expires_at)));
-    assert_eq!(accepted_of(&mut *store, b"k"), mortal);
+    let expiring = Some((version(1), Some(b"v".to_vec()), Some(expires_at)));
+    assert_eq!(accepted_of(&mut *store, b"k"), expiring);
     assert_eq!(get(&mut *store, b"k", expires_at), Lookup::Absent);
     assert_eq!(
         accepted_of(&mut *store, b"k"),
-        mortal,
+        expiring,
         "regardless of which reader finds it expired"
     );
     let late = Mutation { expires_at: Some(START), ..set(b"late", b"v", 1) };
@@ -248,10 +251,11 @@ fn freed_value_keeps_version_and_expiry(open: Open<'_>) {
     let expires_at = START + Duration::from_secs(1);
     for number in 0..KEY_COUNT {
         let key = key(number);
-        let mortal = Mutation { expires_at: Some(expires_at), ..set(&key, &[7; 500], number + 1) };
-        apply(&mut *store, &mortal, START);
+        let expiring =
+            Mutation { expires_at: Some(expires_at), ..set(&key, &[7; 500], number + 1) };
+        apply(&mut *store, &expiring, START);
     }
-    let before = store.stats();
+    let previous = store.stats();
     for is_collected in [false, true] {
         let value = (!is_collected).then(|| vec![7; 500]);
         for number in 0..KEY_COUNT {
@@ -268,7 +272,7 @@ fn freed_value_keeps_version_and_expiry(open: Open<'_>) {
     let stats = store.stats();
     assert_eq!((stats.key_count, stats.tombstone_count), (0, KEY_COUNT));
     assert_eq!((stats.payload_bytes, stats.expiring_key_count), (0, 0));
-    assert!(stats.memory_bytes < before.memory_bytes);
+    assert!(stats.memory_bytes < previous.memory_bytes);
     let late = set(b"key:7", b"late", 8);
     assert_eq!(apply(&mut *store, &late, expires_at), Applied::Superseded);
     assert_eq!(store.floor(), Version::ZERO);
@@ -277,8 +281,8 @@ fn freed_value_keeps_version_and_expiry(open: Open<'_>) {
         apply(&mut *other, mutation, START);
     });
     assert_eq!(other.stats().tombstone_count, KEY_COUNT);
-    let ended = Some((version(8), None, Some(expires_at)));
-    assert_eq!(accepted_of(&mut *other, &key(7)), ended);
+    let expired_state = Some((version(8), None, Some(expires_at)));
+    assert_eq!(accepted_of(&mut *other, &key(7)), expired_state);
     assert_eq!(apply(&mut *other, &set(&key(7), b"new", 9), expires_at), WON_NEW);
     assert_eq!(accepted_of(&mut *other, &key(7)), Some((version(9), Some(b"new".to_vec()), None)));
 }
@@ -290,13 +294,13 @@ fn duplicate_version_is_superseded(open: Open<'_>) {
     let expires_at = START + Duration::from_secs(1);
     apply(&mut *store, &set(b"value", b"v", 5), START);
     apply(&mut *store, &delete(b"deleted", 5), START);
-    let mortal = Mutation { expires_at: Some(expires_at), ..set(b"expired", b"v", 5) };
-    apply(&mut *store, &mortal, START);
+    let expiring = Mutation { expires_at: Some(expires_at), ..set(b"expired", b"v", 5) };
+    apply(&mut *store, &expiring, START);
     for key in [&b"value"[..], b"deleted", b"expired"] {
-        let before = accepted_of(&mut *store, key);
+        let previous = accepted_of(&mut *store, key);
         for mutation in [set(key, b"other", 5), delete(key, 5), set(key, b"older", 4)] {
             assert_eq!(apply(&mut *store, &mutation, expires_at), Applied::Superseded);
-            assert_eq!(accepted_of(&mut *store, key), before);
+            assert_eq!(accepted_of(&mut *store, key), previous);
         }
         let tie = Version { node: NodeId(2), ..version(5) };
         apply(&mut *store, &Mutation { version: tie, ..delete(key, 5) }, expires_at);
@@ -310,16 +314,16 @@ fn rejected_write_keeps_accepted_record(open: Open<'_>) {
     let expires_at = START + Duration::from_secs(1);
     apply(&mut *store, &set(b"value", b"v", 5), START);
     apply(&mut *store, &delete(b"deleted", 5), START);
-    let mortal = Mutation { expires_at: Some(expires_at), ..set(b"expired", b"v", 5) };
-    apply(&mut *store, &mortal, START);
+    let expiring = Mutation { expires_at: Some(expires_at), ..set(b"expired", b"v", 5) };
+    apply(&mut *store, &expiring, START);
     let keys = [&b"value"[..], b"deleted", b"expired", b"unknown"];
-    let before = keys.map(|key| accepted_of(&mut *store, key));
+    let previous = keys.map(|key| accepted_of(&mut *store, key));
     store.set_memory_limit(Some(1), Eviction::Refuse);
     let large = vec![1; 1 << 30];
-    for (key, before) in keys.into_iter().zip(before) {
+    for (key, previous) in keys.into_iter().zip(previous) {
         let too_large = try_apply(&mut *store, &set(key, &large, 6), expires_at);
         assert!(matches!(too_large, Err(Error::TooLarge { .. })));
-        assert_eq!(accepted_of(&mut *store, key), before);
+        assert_eq!(accepted_of(&mut *store, key), previous);
     }
     match try_apply(&mut *store, &set(b"unknown", b"v", 6), expires_at) {
         Err(Error::OutOfMemory { .. }) => {
@@ -342,9 +346,9 @@ fn clearing_sets_the_floor(open: Open<'_>) {
     store.clear(version(90)).expect("there is free space");
     assert_eq!(store.floor(), version(90));
     for number in 1..=100 {
-        let known = accepted_of(&mut *store, &key(number));
+        let state = accepted_of(&mut *store, &key(number));
         let value = (number % 3 != 0).then(|| b"v".to_vec());
-        assert_eq!(known, (number > 90).then(|| (version(number), value, None)), "{number}");
+        assert_eq!(state, (number > 90).then(|| (version(number), value, None)), "{number}");
     }
     for late in [set(b"late", b"v", 90), delete(b"late", 90), set(b"late", b"v", 1)] {
         assert_eq!(apply(&mut *store, &late, START), Applied::Superseded);
@@ -418,7 +422,7 @@ fn scan_output_reproduces_the_store(open: Open<'_>) {
     }
     let now = START + Duration::from_millis(100);
     let all = (0..KEY_COUNT).map(key);
-    let expected: Vec<Known> = all.map(|key| accepted_of(&mut *store, &key)).collect();
+    let expected: Vec<AcceptedState> = all.map(|key| accepted_of(&mut *store, &key)).collect();
     assert!(expected.iter().flatten().any(|(_, value, _)| value.is_none()));
     for budget in [0, 10, 1_000_000] {
         let mut other = open(&Options { seed: 2, ..options(Tombstones::Keep) });
@@ -441,12 +445,12 @@ fn scan_yields_large_values_once(open: Open<'_>) {
     for number in 0..KEY_COUNT {
         apply(&mut *store, &set(&key(number), &value(number), number + 1), START);
     }
-    let mut shown = Vec::new();
+    let mut visited = Vec::new();
     scan_accepted(&mut *store, 1_000_000, &mut |mutation| {
         let number = mutation.version.timestamp.0 - 1;
         assert_eq!((mutation.key, mutation.value), (&key(number)[..], Some(&value(number)[..])));
-        shown.push(number);
+        visited.push(number);
     });
-    shown.sort_unstable();
-    assert_eq!(shown, (0..KEY_COUNT).collect::<Vec<_>>());
+    visited.sort_unstable();
+    assert_eq!(visited, (0..KEY_COUNT).collect::<Vec<_>>());
 }

@@ -74,7 +74,7 @@ struct FormatHeader {
 impl Manifest {
     pub(super) fn new(new: &DirectorySettings, id: String, created_ms: u64) -> Self {
         let DirectorySettings { shard_count, segment_bytes, token_secret } = *new;
-        let made = Self {
+        let manifest = Self {
             format: FORMAT,
             shards: shard_count,
             segment_bytes,
@@ -83,8 +83,8 @@ impl Manifest {
             // TOML integers have 63 bits of magnitude, which is enough for a timestamp.
             created_ms: created_ms.min(i64::MAX.unsigned_abs()),
         };
-        assert_eq!(made.problem(), None);
-        made
+        assert_eq!(manifest.violation(), None);
+        manifest
     }
 
     /// Returns the same settings with a different token secret.
@@ -101,20 +101,21 @@ impl Manifest {
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         let manifest: Self = unseal(bytes, FORMAT)?;
         manifest
-            .problem()
-            .map_or(Ok(manifest), |problem| Err(ManifestError::Damage(problem.to_owned())))
+            .violation()
+            .map_or(Ok(manifest), |violation| Err(ManifestError::Damage(violation.to_owned())))
     }
 
     /// Returns a description of the first invalid field, or `None` if all fields are valid.
-    fn problem(&self) -> Option<&'static str> {
-        let is_id = self.id.len() == ID_DIGITS && self.id.bytes().all(|it| it.is_ascii_hexdigit());
+    fn violation(&self) -> Option<&'static str> {
+        let is_valid_id =
+            self.id.len() == ID_DIGITS && self.id.bytes().all(|it| it.is_ascii_hexdigit());
         match () {
             () if self.shards == 0 => Some("it has no shards"),
             () if self.shards > ShardRange::COUNT_MAX => Some("it has more shards than slots"),
             () if !is_segment_size(self.segment_bytes as usize) => {
                 Some("its segment size is invalid")
             }
-            () if !is_id => Some("its id is invalid"),
+            () if !is_valid_id => Some("its id is invalid"),
             () => None,
         }
     }
@@ -122,8 +123,8 @@ impl Manifest {
 
 /// Appends the checksum line.
 pub(super) fn seal(mut text: String) -> String {
-    let sum = xxh3_64(text.as_bytes());
-    writeln!(text, "{CHECKSUM_PREFIX}{sum:016x}").expect("writing to a string cannot fail");
+    let checksum = xxh3_64(text.as_bytes());
+    writeln!(text, "{CHECKSUM_PREFIX}{checksum:016x}").expect("writing to a string cannot fail");
     text
 }
 
@@ -135,18 +136,18 @@ pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T
         Some(at) => (&text[..at], &text[at + CHECKSUM_PREFIX.len()..]),
         None => return Err(damage("its checksum line is missing")),
     };
-    let sum = last.strip_suffix('\n').filter(|digits| digits.len() == CHECKSUM_DIGITS);
-    let sum = sum.and_then(|digits| u64::from_str_radix(digits, 16).ok());
-    let sum = sum.ok_or_else(|| damage("its checksum line is truncated"))?;
-    if sum != xxh3_64(body.as_bytes()) {
+    let checksum = last.strip_suffix('\n').filter(|digits| digits.len() == CHECKSUM_DIGITS);
+    let checksum = checksum.and_then(|digits| u64::from_str_radix(digits, 16).ok());
+    let checksum = checksum.ok_or_else(|| damage("its checksum line is truncated"))?;
+    if checksum != xxh3_64(body.as_bytes()) {
         return Err(damage("its checksum does not match"));
     }
-    let line = |error: toml::de::Error| ManifestError::Damage(error.message().to_owned());
-    let head: FormatHeader = toml::from_str(body).map_err(line)?;
-    if head.format != format {
-        return Err(ManifestError::Format(head.format));
+    let syntax_error = |error: toml::de::Error| ManifestError::Damage(error.message().to_owned());
+    let header: FormatHeader = toml::from_str(body).map_err(syntax_error)?;
+    if header.format != format {
+        return Err(ManifestError::Format(header.format));
     }
-    toml::from_str(body).map_err(line)
+    toml::from_str(body).map_err(syntax_error)
 }
 
 /// Serializes a value as TOML followed by a checksum line, like a manifest. The value must have an
@@ -167,7 +168,7 @@ pub fn sealed(value: &impl Serialize) -> String {
 /// Returns a description of the problem if the bytes are corrupt or have a different format
 /// version.
 pub fn read_sealed<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, String> {
-    unseal(bytes, format).map_err(|problem| match problem {
+    unseal(bytes, format).map_err(|violation| match violation {
         ManifestError::Format(found) => {
             format!("it has format {found}, but this version reads format {format}")
         }

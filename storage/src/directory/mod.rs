@@ -109,7 +109,7 @@ pub struct Directory {
 pub enum DirectoryError {
     /// Another process uses the directory.
     #[error(
-        "{} is {}, or use another directory", path.display(), holder(*process)
+        "{} is {}, or use another directory", path.display(), describe_lock_holder(*process)
     )]
     Locked {
         /// Path of the directory.
@@ -244,7 +244,7 @@ impl Directory {
     /// [`DirectoryError`].
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
         let absent = || DirectoryError::Absent { path: path.to_owned() };
-        refuse_snapshot(path)?;
+        ensure_not_snapshot(path)?;
         // Check the manifest before locking, to avoid creating a lock file in a directory that no
         // node has used.
         read_manifest(path)?.ok_or_else(absent)?;
@@ -392,12 +392,12 @@ impl Directory {
 
 /// Creates the directory if needed, checks that a node can use it, and locks it.
 fn prepare(path: &Path) -> Result<Lock, DirectoryError> {
-    refuse_snapshot(path)?;
+    ensure_not_snapshot(path)?;
     make_directory(path)?;
     // Check before locking, to avoid creating a lock file among foreign files.
-    refuse_foreign(path)?;
+    ensure_no_foreign_files(path)?;
     let lock = Lock::take(path)?;
-    refuse_foreign(path)?;
+    ensure_no_foreign_files(path)?;
     Ok(lock)
 }
 
@@ -428,7 +428,7 @@ fn parent_of(path: &Path) -> &Path {
     }
 }
 
-fn refuse_snapshot(path: &Path) -> Result<(), DirectoryError> {
+fn ensure_not_snapshot(path: &Path) -> Result<(), DirectoryError> {
     if Directory::is_snapshot(path) {
         return Err(DirectoryError::Snapshot { path: path.to_owned() });
     }
@@ -437,19 +437,19 @@ fn refuse_snapshot(path: &Path) -> Result<(), DirectoryError> {
 
 /// Fails if the directory has no manifest and contains anything other than the leftovers of an
 /// interrupted creation.
-fn refuse_foreign(path: &Path) -> Result<(), DirectoryError> {
+fn ensure_no_foreign_files(path: &Path) -> Result<(), DirectoryError> {
     let names = names(path)?;
     if names.iter().any(|it| it == MANIFEST) {
         return Ok(());
     }
     for name in names {
-        let is_known = match name.as_str() {
+        let is_expected = match name.as_str() {
             LOCK | MANIFEST_TMP | LOST_AND_FOUND => true,
             name if name.starts_with(IDENTITY_PREFIX) => true,
             name if is_layout_directory(name) => is_empty_directory(&path.join(name)),
             _ => false,
         };
-        if !is_known {
+        if !is_expected {
             return Err(DirectoryError::Foreign { path: path.to_owned(), found: name });
         }
     }
@@ -548,7 +548,7 @@ fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DirectoryEr
 }
 
 /// Describes the holder of a directory's lock, for use in an error message.
-fn holder(process: Option<u32>) -> String {
+fn describe_lock_holder(process: Option<u32>) -> String {
     match process {
         // Processes in different containers often have the same id.
         Some(id) if id == std::process::id() => format!(

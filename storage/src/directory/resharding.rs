@@ -39,19 +39,20 @@ impl Directory {
     ) -> Result<Result<(), E>, DirectoryError> {
         assert!(shard_count > self.shard_count(), "resharding must increase the shard count");
         let (segment_bytes, token_secret) = (self.segment_bytes(), self.token_key().secret());
-        let (new, place) = (
+        let (new, staging) = (
             DirectorySettings { shard_count, segment_bytes, token_secret },
             self.path.join(IN_PROGRESS),
         );
-        let filled = Self::create(&place, &new).map_err(E::from).and_then(|to| fill(self, &to));
-        if filled.is_ok() {
-            rename(&place, &self.path.join(COMPLETE))?;
+        let copy_result =
+            Self::create(&staging, &new).map_err(E::from).and_then(|to| fill(self, &to));
+        if copy_result.is_ok() {
+            rename(&staging, &self.path.join(COMPLETE))?;
             sync_directory(&self.path)?;
         }
         finish(&self.path)?;
         let absent = || DirectoryError::Absent { path: self.path.clone() };
         self.manifest = read_manifest(&self.path)?.ok_or_else(absent)?;
-        Ok(filled)
+        Ok(copy_result)
     }
 }
 
@@ -84,7 +85,7 @@ fn rename(from: &Path, to: &Path) -> Result<(), DirectoryError> {
 fn remove(path: &Path) -> Result<(), DirectoryError> {
     match path
         .try_exists()
-        .and_then(|is_present| if is_present { std::fs::remove_dir_all(path) } else { Ok(()) })
+        .and_then(|exists| if exists { std::fs::remove_dir_all(path) } else { Ok(()) })
     {
         Err(reason) if reason.kind() != ErrorKind::NotFound => Err(io("remove", path)(reason)),
         _ => Ok(()),
@@ -114,8 +115,8 @@ mod tests {
     #[test]
     fn interrupted_resharding_completes_or_rolls_back() {
         for done_count in 0..=9 {
-            let place = tempfile::tempdir().unwrap();
-            let (path, complete) = (place.path(), place.path().join(COMPLETE));
+            let staging = tempfile::tempdir().unwrap();
+            let (path, complete) = (staging.path(), staging.path().join(COMPLETE));
             create_with_text(path, 2, "old");
             create_with_text(&path.join(IN_PROGRESS), 3, "new");
             let mut steps = vec![(Some(path.join(IN_PROGRESS)), complete.clone())];
@@ -136,14 +137,14 @@ mod tests {
 
     #[test]
     fn failed_resharding_changes_nothing() {
-        let place = tempfile::tempdir().unwrap();
-        create_with_text(place.path(), 1, "old");
-        let mut directory = Directory::open(place.path()).unwrap();
+        let staging = tempfile::tempdir().unwrap();
+        create_with_text(staging.path(), 1, "old");
+        let mut directory = Directory::open(staging.path()).unwrap();
         let refuse = |_: &Directory, to: &Directory| {
             Err(DirectoryError::Cancelled { path: to.path.clone() })
         };
         assert!(directory.reshard(2, refuse).unwrap().is_err());
         assert_eq!(texts(&directory), ["old"]);
-        assert!(!place.path().join(IN_PROGRESS).exists());
+        assert!(!staging.path().join(IN_PROGRESS).exists());
     }
 }

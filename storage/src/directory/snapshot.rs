@@ -54,7 +54,7 @@ const FORMAT: u64 = 1;
 const NAME_BYTES_MAX: usize = 200;
 
 /// Maximum size of the `SNAPSHOT` file, in bytes. A longer file is invalid.
-const LIST_BYTES_MAX: u64 = 64 << 20;
+const FILE_LIST_BYTES_MAX: u64 = 64 << 20;
 
 /// A snapshot name. It consists of letters, digits, `-`, `_` and `.`, and must not start with `.`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,13 +75,13 @@ impl SnapshotName {
     ///
     /// [`NameError`], whose message describes the valid names.
     pub fn new(text: &str) -> Result<Self, NameError> {
-        let is_known = |it: u8| it.is_ascii_alphanumeric() || b"-_.".contains(&it);
-        let is_good = !text.is_empty()
+        let is_allowed = |it: u8| it.is_ascii_alphanumeric() || b"-_.".contains(&it);
+        let is_valid = !text.is_empty()
             && text.len() <= NAME_BYTES_MAX
-            && text.bytes().all(is_known)
+            && text.bytes().all(is_allowed)
             && !text.starts_with('.')
             && !text.ends_with(PARTIAL);
-        if is_good { Ok(Self(text.to_owned())) } else { Err(NameError) }
+        if is_valid { Ok(Self(text.to_owned())) } else { Err(NameError) }
     }
 
     /// Returns the name as a string.
@@ -210,13 +210,13 @@ impl Directory {
         let partial = snapshots.join(format!("{}{PARTIAL}", contents.name.as_str()));
         remove(&partial)?;
         make_directory(&partial)?;
-        let filled = self.fill(&partial, contents, is_cancelled).and_then(|note| {
+        let result = self.fill(&partial, contents, is_cancelled).and_then(|info| {
             std::fs::rename(&partial, &path).map_err(io("create", &path))?;
             sync_directory(&snapshots)?;
-            Ok(note)
+            Ok(info)
         });
-        match filled {
-            Ok(note) => Ok((path, note)),
+        match result {
+            Ok(info) => Ok((path, info)),
             Err(error) => {
                 // Return the original error even if the cleanup fails.
                 let _ = remove(&partial);
@@ -258,7 +258,7 @@ impl Directory {
         let text = seal(toml::to_string(&list).expect("the file list is representable in TOML"));
         write_durably(&partial.join(SNAPSHOT), text.as_bytes())?;
         sync_directory(partial)?;
-        Ok(list.note())
+        Ok(list.info())
     }
 
     /// Opens a snapshot read-only, for verification or restore.
@@ -271,7 +271,7 @@ impl Directory {
         for (index, shard) in (0..manifest.shards).zip(&list.shards) {
             shard.files.iter().try_for_each(|file| file.verify_size(&super::shard(path, index)))?;
         }
-        Ok((Self::check(path, manifest, None)?, list.note()))
+        Ok((Self::check(path, manifest, None)?, list.info()))
     }
 
     /// Opens a snapshot of which only the [metadata files](super::SnapshotFiles::DESCRIPTION) are
@@ -282,7 +282,7 @@ impl Directory {
     /// [`DirectoryError`].
     pub fn open_description(path: &Path) -> Result<(Self, SnapshotInfo), DirectoryError> {
         let (manifest, list) = FileList::read(path)?;
-        Ok((Self { path: path.to_owned(), manifest, is_new: false, _lock: None }, list.note()))
+        Ok((Self { path: path.to_owned(), manifest, is_new: false, _lock: None }, list.info()))
     }
 
     /// Returns true if the directory at `path` is a snapshot.
@@ -296,14 +296,14 @@ impl Directory {
     #[must_use]
     pub fn snapshots_of(&self, prefix: &str) -> Vec<(SnapshotName, SystemTime)> {
         let entries = std::fs::read_dir(self.snapshots()).into_iter().flatten();
-        let known = entries.map_while(Result::ok).filter_map(|entry| {
+        let matching = entries.map_while(Result::ok).filter_map(|entry| {
             let name = SnapshotName::new(entry.file_name().to_str()?).ok()?;
-            let made_at = entry.path().join(SNAPSHOT).metadata().ok()?.modified().ok()?;
-            name.as_str().starts_with(prefix).then_some((name, made_at))
+            let created_at = entry.path().join(SNAPSHOT).metadata().ok()?.modified().ok()?;
+            name.as_str().starts_with(prefix).then_some((name, created_at))
         });
-        let mut known: Vec<_> = known.collect();
-        known.sort_by(|(a, _), (b, _)| a.as_str().cmp(b.as_str()));
-        known
+        let mut matching: Vec<_> = matching.collect();
+        matching.sort_by(|(a, _), (b, _)| a.as_str().cmp(b.as_str()));
+        matching
     }
 
     /// Removes a snapshot. It is renamed to a partial snapshot first, so that the next startup
@@ -343,7 +343,7 @@ impl FileList {
             other => other.map_err(io("open", &name))?,
         };
         let mut text = Vec::new();
-        let read = Read::by_ref(&mut file).take(LIST_BYTES_MAX).read_to_end(&mut text);
+        let read = Read::by_ref(&mut file).take(FILE_LIST_BYTES_MAX).read_to_end(&mut text);
         read.map_err(io("read", &name))?;
         let list = Self::parse(&text).map_err(|problem| problem.of(path, &name))?;
         let manifest = read_manifest(path)?.ok_or_else(absent)?;
@@ -364,8 +364,8 @@ impl FileList {
     fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         let list: Self = unseal(bytes, FORMAT)?;
         // Reject path traversal: a listed name must refer to a file in the shard's directory.
-        let is_plain = |file: &ListedFile| SnapshotName::new(&file.name).is_ok();
-        if list.shards.iter().flat_map(|shard| &shard.files).all(is_plain) {
+        let is_safe_name = |file: &ListedFile| SnapshotName::new(&file.name).is_ok();
+        if list.shards.iter().flat_map(|shard| &shard.files).all(is_safe_name) {
             Ok(list)
         } else {
             Err(ManifestError::Damage("it lists an invalid file name".to_owned()))
@@ -373,7 +373,7 @@ impl FileList {
     }
 
     /// Returns the metadata of the snapshot.
-    pub(super) fn note(&self) -> SnapshotInfo {
+    pub(super) fn info(&self) -> SnapshotInfo {
         let files = || self.shards.iter().flat_map(|shard| &shard.files);
         SnapshotInfo {
             cut: Timestamp(self.cut.0),
@@ -413,8 +413,8 @@ fn link_or_copy(from: &Path, to: &Path) -> Result<u64, DirectoryError> {
         },
     }
     let mut source = File::open(from).map_err(io("open", from))?;
-    let made = OpenOptions::new().write(true).create_new(true).open(to);
-    let mut copy = made.map_err(io("create", to))?;
+    let created = OpenOptions::new().write(true).create_new(true).open(to);
+    let mut copy = created.map_err(io("create", to))?;
     let bytes = io::copy(&mut source, &mut copy).map_err(io("write", to))?;
     copy.sync_all().map_err(io("sync", to))?;
     Ok(bytes)

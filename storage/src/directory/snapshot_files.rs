@@ -20,7 +20,7 @@ pub struct SnapshotFiles {
     /// Id of the data directory from which the snapshot was taken.
     pub directory_id: String,
     /// Metadata of the snapshot.
-    pub note: SnapshotInfo,
+    pub info: SnapshotInfo,
     /// Paths of the WAL segments relative to the snapshot, with their sizes in bytes.
     pub logs: Vec<(String, u64)>,
 }
@@ -41,11 +41,11 @@ impl SnapshotFiles {
         }
         let unsent = names(snapshots)?.into_iter().filter_map(|name| {
             let (name, path) = (SnapshotName::new(&name).ok()?, snapshots.join(name));
-            let made_at = path.join(SNAPSHOT).metadata().ok()?.modified().ok()?;
-            (!path.join(SENT).exists()).then_some((made_at, name))
+            let created_at = path.join(SNAPSHOT).metadata().ok()?.modified().ok()?;
+            (!path.join(SENT).exists()).then_some((created_at, name))
         });
         let mut unsent: Vec<_> = unsent.collect();
-        unsent.sort_by_key(|(made_at, _)| *made_at);
+        unsent.sort_by_key(|(created_at, _)| *created_at);
         Ok(unsent.into_iter().rev().map(|(_, name)| name).collect())
     }
 
@@ -57,7 +57,7 @@ impl SnapshotFiles {
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
         let (manifest, list) = FileList::read(path)?;
         let (path, directory_id) = (path.to_owned(), manifest.id);
-        Ok(Self { path, directory_id, note: list.note(), logs: list.files() })
+        Ok(Self { path, directory_id, info: list.info(), logs: list.files() })
     }
 
     /// Returns the path prefix of a shard's files.

@@ -11,20 +11,20 @@ const NEW: DirectorySettings =
     DirectorySettings { shard_count: 3, segment_bytes: 1 << 20, token_secret: [0xfe; 16] };
 
 /// Returns a path at which no directory exists yet.
-fn place() -> (TempDir, PathBuf) {
+fn unused_path() -> (TempDir, PathBuf) {
     let parent = tempfile::tempdir().unwrap();
     let path = parent.path().join("data");
     (parent, path)
 }
 
-fn made() -> (TempDir, PathBuf) {
-    let (parent, path) = place();
+fn existing_directory() -> (TempDir, PathBuf) {
+    let (parent, path) = unused_path();
     drop(Directory::create(&path, &NEW).unwrap());
     (parent, path)
 }
 
 /// Returns the error message and checks that it is a single line.
-fn refusal(result: Result<Directory, DirectoryError>) -> String {
+fn error_message(result: Result<Directory, DirectoryError>) -> String {
     let message = result.unwrap_err().to_string();
     assert!(!message.contains('\n'), "{message}");
     message
@@ -36,7 +36,7 @@ fn listing(path: &Path) -> Vec<String> {
 
 #[test]
 fn new_directory_has_the_documented_layout() {
-    let (_parent, path) = place();
+    let (_parent, path) = unused_path();
     let directory = Directory::open_or_create(&path, &NEW).unwrap();
     let names = ["LOCK", "MANIFEST", "shard-0000", "shard-0001", "shard-0002", "snapshots"];
     assert_eq!(listing(&path), names);
@@ -48,7 +48,7 @@ fn new_directory_has_the_documented_layout() {
 
 #[test]
 fn directory_keeps_its_initial_settings() {
-    let (_parent, path) = place();
+    let (_parent, path) = unused_path();
     let id = Directory::open_or_create(&path, &NEW).unwrap().id().to_owned();
     assert_eq!(id.len(), 32);
     let other = DirectorySettings { shard_count: 1, segment_bytes: 2 << 20, token_secret: [1; 16] };
@@ -58,26 +58,26 @@ fn directory_keeps_its_initial_settings() {
         let directory = attempt(&path, &other).unwrap();
         assert!(!directory.is_new());
         assert_eq!(directory.id(), id);
-        let kept = DirectorySettings {
+        let stored = DirectorySettings {
             shard_count: directory.shard_count(),
             segment_bytes: directory.segment_bytes(),
             token_secret: directory.token_key().secret(),
         };
-        assert_eq!(kept, NEW);
+        assert_eq!(stored, NEW);
     }
 }
 
 #[test]
 fn directory_ids_are_unique() {
-    let (_one, first) = made();
-    let (_other, second) = made();
+    let (_one, first) = existing_directory();
+    let (_other, second) = existing_directory();
     let id = |path| Directory::open(path).unwrap().id().to_owned();
     assert_ne!(id(&first), id(&second));
 }
 
 #[test]
 fn parent_directories_are_created() {
-    let (_parent, path) = place();
+    let (_parent, path) = unused_path();
     let deep = path.join("a/b");
     assert!(Directory::open_or_create(&deep, &NEW).is_ok());
     assert!(Directory::open(&deep).is_ok());
@@ -85,23 +85,23 @@ fn parent_directories_are_created() {
 
 #[test]
 fn directory_lock_is_exclusive() {
-    let (_parent, path) = place();
+    let (_parent, path) = unused_path();
     let directory = Directory::open_or_create(&path, &NEW).unwrap();
     let expected = format!(
         "{} is already open in this process, or in process {} of another container: close it, or use another directory",
         path.display(),
         std::process::id()
     );
-    assert_eq!(refusal(Directory::open(&path)), expected);
-    assert_eq!(refusal(Directory::open_or_create(&path, &NEW)), expected);
-    assert_eq!(refusal(Directory::create(&path, &NEW)), expected);
+    assert_eq!(error_message(Directory::open(&path)), expected);
+    assert_eq!(error_message(Directory::open_or_create(&path, &NEW)), expected);
+    assert_eq!(error_message(Directory::create(&path, &NEW)), expected);
     drop(directory);
     Directory::open(&path).unwrap();
 }
 
 #[test]
 fn lock_reports_holder_and_ends_on_exit() {
-    let (_parent, path) = made();
+    let (_parent, path) = existing_directory();
     let script =
         "exec 9<>\"$0/LOCK\"; flock 9 || exit 1; echo $$ >\"$0/LOCK\"; echo; exec sleep 60";
     let mut command = Command::new("sh");
@@ -109,7 +109,7 @@ fn lock_reports_holder_and_ends_on_exit() {
     let mut other = command.spawn().unwrap();
     let mut line = [0; 1];
     other.stdout.take().unwrap().read_exact(&mut line).unwrap();
-    let message = refusal(Directory::open_or_create(&path, &NEW));
+    let message = error_message(Directory::open_or_create(&path, &NEW));
     assert!(message.contains(&format!("in use by process {}:", other.id())), "{message}");
     other.kill().unwrap();
     other.wait().unwrap();
@@ -118,43 +118,45 @@ fn lock_reports_holder_and_ends_on_exit() {
 
 #[test]
 fn newer_directory_format_is_refused() {
-    let (_parent, path) = made();
+    let (_parent, path) = existing_directory();
     let body = "format = 7\nwhatever = true\n";
     let sum = xxhash_rust::xxh3::xxh3_64(body.as_bytes());
     std::fs::write(path.join(MANIFEST), format!("{body}# xxh3 = {sum:016x}\n")).unwrap();
     let expected = "has format 7, but this version reads format 2";
     for refused in [Directory::open(&path), Directory::open_or_create(&path, &NEW)] {
-        let message = refusal(refused);
+        let message = error_message(refused);
         assert!(message.contains(expected), "{message}");
     }
 }
 
 #[test]
 fn damaged_manifest_is_refused_and_left_alone() {
-    let (_parent, path) = made();
+    let (_parent, path) = existing_directory();
     let file = path.join(MANIFEST);
     let damaged = std::fs::read_to_string(&file).unwrap().replace("shards = 3", "shards = 4");
     std::fs::write(&file, &damaged).unwrap();
     let expected = format!("{} is damaged (its checksum does not match): ", file.display());
     for refused in [Directory::open(&path), Directory::open_or_create(&path, &NEW)] {
-        let message = refusal(refused);
+        let message = error_message(refused);
         assert!(message.starts_with(&expected), "{message}");
     }
-    assert!(refusal(Directory::create(&path, &NEW)).contains("is already a GridKV directory"));
+    assert!(
+        error_message(Directory::create(&path, &NEW)).contains("is already a GridKV directory")
+    );
     assert_eq!(std::fs::read_to_string(&file).unwrap(), damaged);
 }
 
 #[test]
 fn foreign_directory_is_left_alone() {
     for name in ["notes.txt", "shard-1", "shard-00000", "shard-0000x", ".hidden"] {
-        let (_parent, path) = place();
+        let (_parent, path) = unused_path();
         std::fs::create_dir(&path).unwrap();
         std::fs::write(path.join(name), "").unwrap();
         for refused in [Directory::open_or_create(&path, &NEW), Directory::create(&path, &NEW)] {
-            let message = refusal(refused);
+            let message = error_message(refused);
             assert!(message.contains(&format!("but contains `{name}`; use one")), "{message}");
         }
-        assert!(refusal(Directory::open(&path)).contains("it has no MANIFEST"));
+        assert!(error_message(Directory::open(&path)).contains("it has no MANIFEST"));
         assert_eq!(listing(&path), [name]);
     }
 }
@@ -162,10 +164,10 @@ fn foreign_directory_is_left_alone() {
 /// A shard that has records but no manifest is not recreated.
 #[test]
 fn shard_without_manifest_is_not_recreated() {
-    let (_parent, path) = made();
+    let (_parent, path) = existing_directory();
     std::fs::remove_file(path.join(MANIFEST)).unwrap();
     std::fs::write(path.join("shard-0001/0000000001.log"), "records").unwrap();
-    let message = refusal(Directory::open_or_create(&path, &NEW));
+    let message = error_message(Directory::open_or_create(&path, &NEW));
     assert!(message.contains("but contains `shard-0001`"), "{message}");
 }
 
@@ -179,10 +181,10 @@ fn interrupted_creation_is_restarted() {
     ];
     for attempt in [Directory::open_or_create, Directory::create] {
         for undo in steps {
-            let (_parent, path) = made();
+            let (_parent, path) = existing_directory();
             std::fs::remove_file(path.join(MANIFEST)).unwrap();
             undo(&path);
-            assert!(refusal(Directory::open(&path)).contains("it has no MANIFEST"));
+            assert!(error_message(Directory::open(&path)).contains("it has no MANIFEST"));
             let directory = attempt(&path, &DirectorySettings { shard_count: 2, ..NEW }).unwrap();
             assert!(directory.is_new());
             let names = ["LOCK", "MANIFEST", "shard-0000", "shard-0001", "snapshots"];
@@ -193,7 +195,7 @@ fn interrupted_creation_is_restarted() {
 
 #[test]
 fn root_of_a_file_system_counts_as_empty() {
-    let (_parent, path) = place();
+    let (_parent, path) = unused_path();
     std::fs::create_dir_all(path.join(LOST_AND_FOUND)).unwrap();
     assert!(Directory::open_or_create(&path, &NEW).unwrap().is_new());
     assert!(path.join(LOST_AND_FOUND).is_dir());
@@ -201,7 +203,7 @@ fn root_of_a_file_system_counts_as_empty() {
 
 #[test]
 fn node_may_have_identity_before_it_has_data() {
-    let (_parent, path) = place();
+    let (_parent, path) = unused_path();
     std::fs::create_dir_all(&path).unwrap();
     std::fs::write(path.join("identity.key"), "secret").unwrap();
     assert!(Directory::open_or_create(&path, &NEW).unwrap().is_new());
@@ -211,29 +213,29 @@ fn node_may_have_identity_before_it_has_data() {
 /// Opening a missing directory fails and does not create it.
 #[test]
 fn missing_directory_cannot_be_opened() {
-    let (_parent, path) = place();
+    let (_parent, path) = unused_path();
     let expected =
         format!("{} is not a GridKV directory: it has no MANIFEST; check the path", path.display());
-    assert_eq!(refusal(Directory::open(&path)), expected);
+    assert_eq!(error_message(Directory::open(&path)), expected);
     assert!(!path.exists());
 }
 
 #[test]
 fn existing_directory_is_not_recreated() {
-    let (_parent, path) = made();
+    let (_parent, path) = existing_directory();
     let expected =
         format!("{} is already a GridKV directory: use one that is new or empty", path.display());
-    assert_eq!(refusal(Directory::create(&path, &NEW)), expected);
+    assert_eq!(error_message(Directory::create(&path, &NEW)), expected);
     Directory::open(&path).unwrap();
 }
 
 #[test]
 fn missing_shard_is_named() {
-    let (_parent, path) = made();
+    let (_parent, path) = existing_directory();
     std::fs::remove_dir(path.join("shard-0001")).unwrap();
     let expected = format!("{} is missing: put it back", path.join("shard-0001").display());
     for refused in [Directory::open(&path), Directory::open_or_create(&path, &NEW)] {
-        let message = refusal(refused);
+        let message = error_message(refused);
         assert!(message.starts_with(&expected), "{message}");
     }
 }
@@ -241,10 +243,10 @@ fn missing_shard_is_named() {
 /// Operating system errors are reported with the path.
 #[test]
 fn system_errors_name_the_path() {
-    let (parent, _) = place();
+    let (parent, _) = unused_path();
     let file = parent.path().join("file");
     std::fs::write(&file, "").unwrap();
-    let message = refusal(Directory::open_or_create(&file, &NEW));
+    let message = error_message(Directory::open_or_create(&file, &NEW));
     assert!(message.contains(&format!("cannot list {}", file.display())), "{message}");
     assert!(message.ends_with("; use the path of a directory"), "{message}");
 
@@ -265,7 +267,7 @@ fn name(text: &str) -> SnapshotName {
 /// Returns a directory with two files in its first shard and one in its second, and the names of
 /// those files.
 fn filled() -> (TempDir, Directory, Vec<Vec<String>>) {
-    let (parent, path) = place();
+    let (parent, path) = unused_path();
     let directory = Directory::create(&path, &NEW).unwrap();
     let files = vec![vec!["1.log".to_owned(), "2.log".to_owned()], vec!["3.log".into()], vec![]];
     for (index, names) in (0..).zip(&files) {
@@ -298,13 +300,13 @@ fn contents<'a>(name: &'a SnapshotName, files: &'a [Vec<String>]) -> Contents<'a
 fn snapshot_is_created_and_opened() {
     let (_parent, directory, files) = filled();
     let snapshot = name("first");
-    let (path, note) = directory.take_snapshot(&contents(&snapshot, &files), &|| false).unwrap();
+    let (path, info) = directory.take_snapshot(&contents(&snapshot, &files), &|| false).unwrap();
     assert_eq!(path, directory.snapshots().join("first"));
-    assert_eq!((note.file_count, note.bytes), (3, 48));
+    assert_eq!((info.file_count, info.bytes), (3, 48));
     assert_eq!(listing(&path), ["MANIFEST", "SNAPSHOT", "shard-0000", "shard-0001", "shard-0002"]);
     assert_eq!(std::fs::read_to_string(path.join("shard-0001/3.log")).unwrap(), "records of 3.log");
     let (opened, found) = Directory::open_snapshot(&path).unwrap();
-    assert_eq!(found, note);
+    assert_eq!(found, info);
     assert_eq!(found.part.unwrap().slots, [(0, 99), (200, 16_383)]);
     assert!(opened.token_key() == TokenKey::new([5; 16]), "the key that its tokens have");
     assert_eq!(found.cut, Timestamp((7 << 16) | 0xffff));
@@ -312,10 +314,10 @@ fn snapshot_is_created_and_opened() {
 
     let again = directory.take_snapshot(&contents(&snapshot, &files), &|| false).unwrap_err();
     assert!(again.to_string().contains("choose another name"), "{again}");
-    let refused = refusal(Directory::open_or_create(&path, &NEW));
+    let refused = error_message(Directory::open_or_create(&path, &NEW));
     assert!(refused.contains("is a snapshot: restore it into a new directory"), "{refused}");
-    assert_eq!(refusal(Directory::open(&path)), refused);
-    assert_eq!(refusal(Directory::create(&path, &NEW)), refused);
+    assert_eq!(error_message(Directory::open(&path)), refused);
+    assert_eq!(error_message(Directory::create(&path, &NEW)), refused);
     let refused = Directory::open_snapshot(directory.path()).unwrap_err().to_string();
     assert!(refused.contains("is not a snapshot"), "{refused}");
 }

@@ -10,12 +10,12 @@ const FILE: FileId = FileId(7);
 
 /// Waits for the given operations to complete.
 pub(super) fn wait_all(disk: &mut dyn Disk, ids: &[OpId]) -> BTreeMap<OpId, Completion> {
-    let mut open: BTreeSet<OpId> = ids.iter().copied().collect();
+    let mut pending: BTreeSet<OpId> = ids.iter().copied().collect();
     let mut completed = BTreeMap::new();
-    while !open.is_empty() {
+    while !pending.is_empty() {
         disk.wait().unwrap();
         while let Some(completion) = disk.poll() {
-            assert!(open.remove(&completion.id), "an operation ends once");
+            assert!(pending.remove(&completion.id), "an operation ends once");
             completed.insert(completion.id, completion);
         }
     }
@@ -160,19 +160,19 @@ fn removed_file_is_gone(disk: &mut dyn Disk) {
 fn name_is_reusable_while_removed_file_is_read(disk: &mut dyn Disk) {
     done(disk, create(64, true));
     done(disk, write(0, 64, 3, false));
-    let mut open: BTreeSet<OpId> = (0..16).map(|_| disk.start(read(0, 64))).collect();
+    let mut pending: BTreeSet<OpId> = (0..16).map(|_| disk.start(read(0, 64))).collect();
     let delete = disk.start(Op::Delete { file: FILE });
-    open.insert(delete);
-    while open.contains(&delete) {
+    pending.insert(delete);
+    while pending.contains(&delete) {
         disk.wait().unwrap();
         while let Some(completion) = disk.poll() {
             completion.result.unwrap();
-            open.remove(&completion.id);
+            pending.remove(&completion.id);
         }
     }
-    open.insert(disk.start(create(1, false)));
-    let open: Vec<OpId> = open.into_iter().collect();
-    assert!(wait_all(disk, &open).values().all(|it| it.result.is_ok()));
+    pending.insert(disk.start(create(1, false)));
+    let pending: Vec<OpId> = pending.into_iter().collect();
+    assert!(wait_all(disk, &pending).values().all(|it| it.result.is_ok()));
     done(disk, write(0, 1, 4, true));
     assert_eq!(done(disk, read(0, 1)).unwrap()[0], 4);
     done(disk, Op::Delete { file: FILE });

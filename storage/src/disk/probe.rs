@@ -25,7 +25,7 @@ const BLOCK_COUNT: u64 = 8;
 const ROUND_COUNT_MAX: usize = 32;
 const ROUND_COUNT_MIN: usize = 5;
 /// The probe stops after this time if it has enough samples, and after [`TIME_MAX`] regardless.
-const TIME_WANTED: Duration = Duration::from_millis(80);
+const TIME_TARGET: Duration = Duration::from_millis(80);
 const TIME_MAX: Duration = Duration::from_millis(800);
 
 /// The faster method of a disk, as measured by [`probe`]. On a busy disk the result may vary.
@@ -55,34 +55,34 @@ pub fn probe(directory: &Path) -> io::Result<ProbeResult> {
 }
 
 fn measure(directory: &Path) -> io::Result<ProbeResult> {
-    let file = scratch(directory)?;
+    let file = open_scratch_file(directory)?;
     let buffer = zeroed(BLOCK_BYTES);
     for block in 0..BLOCK_COUNT {
         write(&file, block, &buffer, ReadWriteFlags::empty())?;
     }
     rustix::fs::fsync(&file)?;
-    let mut measured = Samples::default();
-    let started = Instant::now();
-    while measured.wants_more(started.elapsed()) {
-        let block = measured.dsync.len() as u64 % BLOCK_COUNT;
-        let before = Instant::now();
+    let mut samples = Samples::default();
+    let started_at = Instant::now();
+    while samples.needs_more(started_at.elapsed()) {
+        let block = samples.dsync.len() as u64 % BLOCK_COUNT;
+        let write_started_at = Instant::now();
         match write(&file, block, &buffer, ReadWriteFlags::DSYNC) {
-            Ok(()) => measured.dsync.push(before.elapsed()),
+            Ok(()) => samples.dsync.push(write_started_at.elapsed()),
             Err(error) if is_unsupported(&error) => {
                 rustix::fs::fdatasync(&file)?;
                 return Ok(ProbeResult {
                     method: SyncMethod::Fdatasync,
-                    took: Some(before.elapsed()),
+                    took: Some(write_started_at.elapsed()),
                 });
             }
             Err(error) => return Err(error),
         }
-        let before = Instant::now();
+        let write_started_at = Instant::now();
         write(&file, block, &buffer, ReadWriteFlags::empty())?;
         rustix::fs::fdatasync(&file)?;
-        measured.fdatasync.push(before.elapsed());
+        samples.fdatasync.push(write_started_at.elapsed());
     }
-    Ok(measured.choose())
+    Ok(samples.choose())
 }
 
 /// Latency samples, an equal number for each method.
@@ -93,12 +93,12 @@ struct Samples {
 }
 
 impl Samples {
-    fn wants_more(&self, elapsed: Duration) -> bool {
+    fn needs_more(&self, elapsed: Duration) -> bool {
         assert_eq!(self.dsync.len(), self.fdatasync.len());
         match self.dsync.len() {
             0 => true,
             1..ROUND_COUNT_MIN => elapsed < TIME_MAX,
-            ROUND_COUNT_MIN..ROUND_COUNT_MAX => elapsed < TIME_WANTED,
+            ROUND_COUNT_MIN..ROUND_COUNT_MAX => elapsed < TIME_TARGET,
             _ => false,
         }
     }
@@ -124,7 +124,7 @@ fn median(times: &mut [Duration]) -> Duration {
 
 /// Opens a temporary file and unlinks it immediately, so that nothing is left behind however the
 /// probe exits.
-fn scratch(directory: &Path) -> io::Result<OwnedFd> {
+fn open_scratch_file(directory: &Path) -> io::Result<OwnedFd> {
     let path = directory.join("probe.tmp");
     let flags = OFlags::CREATE | OFlags::TRUNC | OFlags::RDWR | OFlags::CLOEXEC;
     let mode = Mode::RUSR | Mode::WUSR;
@@ -173,26 +173,26 @@ mod tests {
     #[test]
     fn smaller_median_wins_whatever_the_outliers() {
         let times = |all: [u64; 3]| all.map(Duration::from_micros).to_vec();
-        let through = Samples { dsync: times([10, 9_000, 12]), fdatasync: times([30, 20, 1]) };
+        let faster = Samples { dsync: times([10, 9_000, 12]), fdatasync: times([30, 20, 1]) };
         let twelve = Duration::from_micros(12);
-        assert_eq!(through.choose(), ProbeResult { method: SyncMethod::Dsync, took: Some(twelve) });
-        let behind = Samples { dsync: times([50, 60, 1]), fdatasync: times([30, 9_000, 20]) };
-        let alike = Samples { dsync: times([35, 35, 1]), fdatasync: times([30, 9_000, 20]) };
-        assert_eq!(alike.choose().method, SyncMethod::Dsync);
-        assert_eq!(behind.choose().method, SyncMethod::Fdatasync);
+        assert_eq!(faster.choose(), ProbeResult { method: SyncMethod::Dsync, took: Some(twelve) });
+        let slower = Samples { dsync: times([50, 60, 1]), fdatasync: times([30, 9_000, 20]) };
+        let similar = Samples { dsync: times([35, 35, 1]), fdatasync: times([30, 9_000, 20]) };
+        assert_eq!(similar.choose().method, SyncMethod::Dsync);
+        assert_eq!(slower.choose().method, SyncMethod::Fdatasync);
     }
 
     #[test]
     fn slow_disk_gets_fewer_samples() {
-        let asked = |count: usize| Samples {
+        let with_rounds = |count: usize| Samples {
             dsync: vec![Duration::ZERO; count],
             fdatasync: vec![Duration::ZERO; count],
         };
-        assert!(asked(0).wants_more(Duration::from_secs(10)));
-        assert!(asked(ROUND_COUNT_MIN - 1).wants_more(TIME_WANTED));
-        assert!(!asked(1).wants_more(TIME_MAX));
-        assert!(asked(ROUND_COUNT_MIN).wants_more(Duration::ZERO));
-        assert!(!asked(ROUND_COUNT_MIN).wants_more(TIME_WANTED));
-        assert!(!asked(ROUND_COUNT_MAX).wants_more(Duration::ZERO));
+        assert!(with_rounds(0).needs_more(Duration::from_secs(10)));
+        assert!(with_rounds(ROUND_COUNT_MIN - 1).needs_more(TIME_TARGET));
+        assert!(!with_rounds(1).needs_more(TIME_MAX));
+        assert!(with_rounds(ROUND_COUNT_MIN).needs_more(Duration::ZERO));
+        assert!(!with_rounds(ROUND_COUNT_MIN).needs_more(TIME_TARGET));
+        assert!(!with_rounds(ROUND_COUNT_MAX).needs_more(Duration::ZERO));
     }
 }

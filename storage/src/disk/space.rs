@@ -19,7 +19,7 @@ struct SharedState {
     /// Number of WALs that can release space.
     releasable_count: AtomicUsize,
     /// Time at which the current request for space expires, in nanoseconds.
-    wanted_until: AtomicU64,
+    requested_until: AtomicU64,
 }
 
 /// One WAL's handle to the shared state.
@@ -48,15 +48,15 @@ impl SpaceHandle {
     }
 
     /// Requests space. Returns true if any WAL can release some.
-    pub(crate) fn want(&self, now: Instant) -> bool {
+    pub(crate) fn request_space(&self, now: Instant) -> bool {
         let until = now + REQUEST_LIFETIME;
-        self.shared.0.wanted_until.fetch_max(until.as_nanos(), Ordering::AcqRel);
+        self.shared.0.requested_until.fetch_max(until.as_nanos(), Ordering::AcqRel);
         self.shared.0.releasable_count.load(Ordering::Acquire) > 0
     }
 
     /// Returns true if any WAL currently needs space.
-    pub(crate) fn is_wanted(&self, now: Instant) -> bool {
-        now.as_nanos() < self.shared.0.wanted_until.load(Ordering::Acquire)
+    pub(crate) fn is_space_requested(&self, now: Instant) -> bool {
+        now.as_nanos() < self.shared.0.requested_until.load(Ordering::Acquire)
     }
 }
 
@@ -75,12 +75,12 @@ mod tests {
         let shared = SharedSpace::default();
         let (mut one, other) = (SpaceHandle::new(shared.clone()), SpaceHandle::new(shared));
         let now = Instant::from_nanos(5);
-        assert!(!one.is_wanted(now) && !other.want(now), "no shard has space");
-        assert!(one.is_wanted(now));
+        assert!(!one.is_space_requested(now) && !other.request_space(now), "no shard has space");
+        assert!(one.is_space_requested(now));
         one.set_can_release(true);
-        assert!(other.want(now));
-        assert!(!one.is_wanted(now + REQUEST_LIFETIME));
+        assert!(other.request_space(now));
+        assert!(!one.is_space_requested(now + REQUEST_LIFETIME));
         drop(one);
-        assert!(!other.want(now));
+        assert!(!other.request_space(now));
     }
 }

@@ -30,7 +30,7 @@ const HEAD_BYTES: usize = 104;
 /// Size of the metadata of one sealed file in the body.
 const LINE_BYTES: usize = 40;
 /// Bytes per write.
-const PIECE_BYTES: usize = 4 << 20;
+const WRITE_BYTES: usize = 4 << 20;
 /// Bytes per read. Small enough that the data is still in the CPU cache when it is processed.
 const READ_BYTES: usize = 512 << 10;
 
@@ -42,7 +42,7 @@ struct Head {
     version_max: Version,
     floor: Version,
     body_bytes: u64,
-    body_sum: u64,
+    body_checksum: u64,
     promised: Version,
     /// Id of the hash key with which the tokens in the index were computed.
     token_key: u64,
@@ -58,11 +58,11 @@ impl Head {
         write_version(&mut block[32..48], self.version_max);
         write_version(&mut block[48..64], self.floor);
         block[64..72].copy_from_slice(&self.body_bytes.to_le_bytes());
-        block[72..80].copy_from_slice(&self.body_sum.to_le_bytes());
+        block[72..80].copy_from_slice(&self.body_checksum.to_le_bytes());
         write_version(&mut block[80..96], self.promised);
         block[96..104].copy_from_slice(&self.token_key.to_le_bytes());
-        let sum = xxh3_64(&block[8..HEAD_BYTES]);
-        block[..8].copy_from_slice(&sum.to_le_bytes());
+        let checksum = xxh3_64(&block[8..HEAD_BYTES]);
+        block[..8].copy_from_slice(&checksum.to_le_bytes());
         block
     }
 
@@ -77,7 +77,7 @@ impl Head {
             version_max: version_at(head, 32),
             floor: version_at(head, 48),
             body_bytes: u64_at(head, 64),
-            body_sum: u64_at(head, 72),
+            body_checksum: u64_at(head, 72),
             promised: version_at(head, 80),
             token_key: u64_at(head, 96),
         })
@@ -92,7 +92,7 @@ fn encode_line(number: u32, file: &File, out: &mut Vec<u8>) {
     out.extend_from_slice(&file.tombstone_origin.0.to_le_bytes());
     out.extend_from_slice(&file.live_bytes.to_le_bytes());
     out.extend_from_slice(&file.tombstone_bytes.to_le_bytes());
-    out.extend_from_slice(&file.buried_bytes.to_le_bytes());
+    out.extend_from_slice(&file.expired_bytes.to_le_bytes());
 }
 
 /// Applies a checkpoint line to the file found on disk, provided that both describe the same
@@ -107,7 +107,7 @@ fn apply_line(line: &[u8], files: &mut [Option<File>]) -> Option<()> {
     file.tombstone_origin = SegmentId(u32_at(line, 12));
     file.live_bytes = u64_at(line, 16);
     file.tombstone_bytes = u64_at(line, 24);
-    file.buried_bytes = u64_at(line, 32);
+    file.expired_bytes = u64_at(line, 32);
     Some(())
 }
 
@@ -132,20 +132,20 @@ pub(super) fn load<D: Disk>(
     disk.read_now(FileId::CHECKPOINT, 0, &mut block).ok()?;
     let head = Head::decode(&block)?;
     let file_count = head.file_count as usize;
-    let fits = head.segment_max == segment_max
+    let is_current = head.segment_max == segment_max
         && head.token_key == token_key
         && file_count <= files.len()
         && head.body_bytes.next_multiple_of(BLOCK_BYTES as u64) + BLOCK_BYTES as u64 == bytes;
-    if !fits {
+    if !is_current {
         return None;
     }
-    let mut taken = files.clone();
+    let mut output = files.clone();
     let mut body = Body::new(disk, head.body_bytes);
-    let index = body.read(file_count, &mut taken);
-    let is_valid = body.sum.digest() == head.body_sum;
-    body.pieces.stop(disk).ok()?;
+    let index = body.read(file_count, &mut output);
+    let is_valid = body.checksum.digest() == head.body_checksum;
+    body.chunks.stop(disk).ok()?;
     let index = index.filter(|_| is_valid)?;
-    *files = taken;
+    *files = output;
     let Head { version_max, floor, promised, .. } = head;
     Some(Loaded { index, version_max, floor, promised })
 }
@@ -153,26 +153,26 @@ pub(super) fn load<D: Disk>(
 /// The unread remainder of a checkpoint's body.
 struct Body<'a, D> {
     disk: &'a mut D,
-    pieces: ReadAhead,
-    left: u64,
-    sum: Xxh3,
+    chunks: ReadAhead,
+    remaining: u64,
+    checksum: Xxh3,
 }
 
 impl<'a, D: Disk> Body<'a, D> {
     fn new(disk: &'a mut D, bytes: u64) -> Self {
-        let piece = |at: u64| {
+        let chunk = |at: u64| {
             let len = (bytes - at).min(READ_BYTES as u64) as usize;
             (FileId::CHECKPOINT, BLOCK_BYTES as u64 + at, len.next_multiple_of(BLOCK_BYTES))
         };
-        let pieces = ReadAhead::new((0..bytes).step_by(READ_BYTES).map(piece));
-        Self { disk, pieces, left: bytes, sum: Xxh3::new() }
+        let chunks = ReadAhead::new((0..bytes).step_by(READ_BYTES).map(chunk));
+        Self { disk, chunks, remaining: bytes, checksum: Xxh3::new() }
     }
 
     /// Reads the lines of `file_count` files, and the index.
     fn read(&mut self, file_count: usize, files: &mut [Option<File>]) -> Option<Index> {
         let mut rest = Vec::new();
         while rest.len() < file_count * LINE_BYTES {
-            self.next(&mut |piece| rest.extend_from_slice(piece))?;
+            self.next(&mut |chunk| rest.extend_from_slice(chunk))?;
         }
         // A segment that is not listed was preallocated but never used.
         for file in files.iter_mut().flatten().filter(|file| file.state == State::Sealed) {
@@ -184,34 +184,34 @@ impl<'a, D: Disk> Body<'a, D> {
         }
         let mut reader = DumpReader::new();
         reader.take(rest)?;
-        while self.left > 0 {
-            self.next(&mut |piece| reader.take(piece))??;
+        while self.remaining > 0 {
+            self.next(&mut |chunk| reader.take(chunk))??;
         }
         reader.finish()
     }
 
     /// Passes the next chunk to `take`. Returns `None` at the end of the body or on a read error.
     fn next<T>(&mut self, take: &mut dyn FnMut(&[u8]) -> T) -> Option<T> {
-        let buffer = self.pieces.next(self.disk).ok()??;
-        let piece = &buffer[..buffer.len().min(usize::try_from(self.left).ok()?)];
-        self.sum.update(piece);
-        self.left -= piece.len() as u64;
-        let taken = take(piece);
-        self.pieces.recycle(buffer);
-        Some(taken)
+        let buffer = self.chunks.next(self.disk).ok()??;
+        let chunk = &buffer[..buffer.len().min(usize::try_from(self.remaining).ok()?)];
+        self.checksum.update(chunk);
+        self.remaining -= chunk.len() as u64;
+        let output = take(chunk);
+        self.chunks.recycle(buffer);
+        Some(output)
     }
 }
 
 impl<D: Disk> FileStorage<D> {
     /// Writes the checkpoint. A failure only slows down the next startup.
     pub(super) fn write_checkpoint(&mut self) {
-        let is_whole = self
+        let are_files_closed = self
             .log
             .files
             .iter()
             .flatten()
             .all(|file| matches!(file.state, State::Sealed | State::Free | State::Spare));
-        if !is_whole || self.log.has_failed() {
+        if !are_files_closed || self.log.has_failed() {
             return;
         }
         if let Err(error) = self.try_write_checkpoint() {
@@ -236,10 +236,10 @@ impl<D: Disk> FileStorage<D> {
         let bytes = BLOCK_BYTES as u64 + body_bytes.next_multiple_of(BLOCK_BYTES as u64);
         let disk = &mut self.log.disk;
         run_blocking(disk, Op::Create { file, bytes, is_written: false })?;
-        let mut pieces = BodyWriter::new(disk);
-        pieces.write(&lines)?;
-        self.index.dump(&mut |bytes| pieces.write(bytes))?;
-        let (written, body_sum) = pieces.finish()?;
+        let mut chunks = BodyWriter::new(disk);
+        chunks.write(&lines)?;
+        self.index.dump(&mut |bytes| chunks.write(bytes))?;
+        let (written, body_checksum) = chunks.finish()?;
         assert_eq!(written, body_bytes, "the index dump has its announced length");
         run_blocking(disk, Op::Sync { file })?;
         let head = Head {
@@ -248,7 +248,7 @@ impl<D: Disk> FileStorage<D> {
             version_max: self.log.version_max,
             floor: self.floor,
             body_bytes,
-            body_sum,
+            body_checksum,
             promised: self.log.promised,
             token_key: self.token_key.id(),
         };
@@ -260,24 +260,25 @@ impl<D: Disk> FileStorage<D> {
 /// Writes the body of a checkpoint in chunks.
 struct BodyWriter<'a, D> {
     disk: &'a mut D,
-    piece: Buffer,
+    chunk: Buffer,
     offset: u64,
     written: u64,
-    sum: Xxh3,
+    checksum: Xxh3,
 }
 
 impl<'a, D: Disk> BodyWriter<'a, D> {
     fn new(disk: &'a mut D) -> Self {
-        let piece = Buffer::with_capacity(PIECE_BYTES);
-        Self { disk, piece, offset: BLOCK_BYTES as u64, written: 0, sum: Xxh3::new() }
+        let chunk = Buffer::with_capacity(WRITE_BYTES);
+        Self { disk, chunk, offset: BLOCK_BYTES as u64, written: 0, checksum: Xxh3::new() }
     }
 
     fn write(&mut self, mut bytes: &[u8]) -> std::io::Result<()> {
         while !bytes.is_empty() {
-            let (now, later) = bytes.split_at(bytes.len().min(PIECE_BYTES - self.piece.len()));
-            self.piece.extend_from_slice(now);
-            bytes = later;
-            if self.piece.len() == PIECE_BYTES {
+            let (portion, remainder) =
+                bytes.split_at(bytes.len().min(WRITE_BYTES - self.chunk.len()));
+            self.chunk.extend_from_slice(portion);
+            bytes = remainder;
+            if self.chunk.len() == WRITE_BYTES {
                 self.flush()?;
             }
         }
@@ -285,26 +286,26 @@ impl<'a, D: Disk> BodyWriter<'a, D> {
     }
 
     fn flush(&mut self) -> std::io::Result<()> {
-        if self.piece.is_empty() {
+        if self.chunk.is_empty() {
             return Ok(());
         }
-        self.sum.update(&self.piece);
-        self.written += self.piece.len() as u64;
-        let mut buffer = std::mem::take(&mut self.piece);
+        self.checksum.update(&self.chunk);
+        self.written += self.chunk.len() as u64;
+        let mut buffer = std::mem::take(&mut self.chunk);
         buffer.resize(buffer.len().next_multiple_of(BLOCK_BYTES), 0);
         let (file, offset) = (FileId::CHECKPOINT, self.offset);
         self.offset += buffer.len() as u64;
         let buffer =
             run_blocking(self.disk, Op::Write { file, offset, buffer, is_durable: false })?;
-        self.piece = buffer.unwrap_or_default();
-        self.piece.clear();
+        self.chunk = buffer.unwrap_or_default();
+        self.chunk.clear();
         Ok(())
     }
 
     /// Finishes the body. Returns its length in bytes and its checksum.
     fn finish(mut self) -> std::io::Result<(u64, u64)> {
         self.flush()?;
-        Ok((self.written, self.sum.digest()))
+        Ok((self.written, self.checksum.digest()))
     }
 }
 

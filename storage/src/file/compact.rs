@@ -87,10 +87,10 @@ pub(super) struct Compaction {
     /// Client bytes written, and the count of client reads and writes, at the start of the
     /// interval.
     written_bytes: u64,
-    use_count: u64,
+    request_count: u64,
     /// Client bytes written during the previous interval, and whether the store was idle then.
-    written_last: u64,
-    was_unused: bool,
+    written_previous: u64,
+    was_idle: bool,
     /// True if a segment can be compacted as soon as the write load is light.
     awaits_light_load: bool,
     /// Buffer of the previous chunk, reused for the next.
@@ -117,7 +117,7 @@ struct Work {
 #[derive(Clone, Copy)]
 struct Candidate {
     /// Bytes that must be copied.
-    kept: u64,
+    retained: u64,
     /// Bytes reclaimed by compacting the file.
     gain: u64,
     file: FileId,
@@ -147,7 +147,7 @@ enum Stage {
 impl Compaction {
     /// Returns true if the operation is compaction's read.
     pub(super) fn is_for(&self, id: OpId) -> bool {
-        matches!(&self.work, Some(Work { stage: Stage::Reading { id: own, .. }, .. }) if *own == id)
+        matches!(&self.work, Some(Work { stage: Stage::Reading { id: read_id, .. }, .. }) if *read_id == id)
     }
 
     /// Returns the memory used by compaction's buffers, in bytes.
@@ -193,7 +193,7 @@ impl<D: Disk> FileStorage<D> {
             return;
         }
         self.free_emptied();
-        self.log.set_unused(self.is_unused());
+        self.log.set_idle(self.is_idle());
         self.compaction.is_stalled = false;
         while let Some(mut work) = self.compaction.work.take().or_else(|| self.choose()) {
             let continues = self.step_compaction(&mut work);
@@ -207,10 +207,10 @@ impl<D: Disk> FileStorage<D> {
             }
         }
         let mut emptied = self.compaction.emptied.iter();
-        let frees = emptied.any(|(file, _)| self.log.may_free(*file));
-        let expects_space = self.compaction.work.is_some() || frees || self.log.is_freeing();
+        let can_free = emptied.any(|(file, _)| self.log.may_free(*file));
+        let expects_space = self.compaction.work.is_some() || can_free || self.log.is_freeing();
         self.log.set_expects_space(expects_space && !self.compaction.is_stalled);
-        self.log.publish_surplus(frees && self.pin_count == 0);
+        self.log.publish_surplus(can_free && self.pin_count == 0);
     }
 
     /// Returns the end of the current pause, or `None` if space is short.
@@ -257,8 +257,8 @@ impl<D: Disk> FileStorage<D> {
         let durable = self.log.durable();
         let emptied = std::mem::take(&mut self.compaction.emptied);
         for (file, position) in emptied {
-            let is_unused = self.log.file(file).reader_count == 0 && self.log.may_free(file);
-            if position <= durable && is_unused {
+            let is_idle = self.log.file(file).reader_count == 0 && self.log.may_free(file);
+            if position <= durable && is_idle {
                 self.log.file_mut(file).tombstone_bytes = 0;
                 self.log.free(file);
             } else {
@@ -275,28 +275,28 @@ impl<D: Disk> FileStorage<D> {
         if self.log.now() < self.compaction.choose_at {
             return None;
         }
-        let chosen = self.choose_file();
-        if chosen.is_none() {
+        let selected = self.choose_file();
+        if selected.is_none() {
             self.compaction.choose_at = self.log.now() + CHOOSE_INTERVAL;
         }
-        chosen
+        selected
     }
 
     /// Returns true if compaction can reclaim space.
     pub(super) fn can_reclaim(&self) -> bool {
-        let is_moved = self.compaction.work.is_some()
+        let is_in_progress = self.compaction.work.is_some()
             || !self.compaction.emptied.is_empty()
             || self.log.is_freeing();
         let space = self.log.last_segment_space();
         let oldest_segments = self.log.oldest_segments();
         let mut numbered = (0..).map(FileId).zip(&self.log.files);
-        is_moved
+        is_in_progress
             || numbered.any(|(number, file)| {
                 let sealed = file.filter(|it| matches!(it.state, State::Sealed | State::Closing));
                 sealed.is_some_and(|file| {
-                    let kept = self.kept(number, &file, &oldest_segments);
-                    space.is_none_or(|space| kept <= space)
-                        && gain(&file, kept) > BLOCK_BYTES as u64
+                    let retained = self.retained(number, &file, &oldest_segments);
+                    space.is_none_or(|space| retained <= space)
+                        && gain(&file, retained) > BLOCK_BYTES as u64
                 })
             })
     }
@@ -307,7 +307,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Returns the bytes of a file that compaction must copy.
-    fn kept(&self, number: FileId, file: &File, oldest_segments: &OldestSegments) -> u64 {
+    fn retained(&self, number: FileId, file: &File, oldest_segments: &OldestSegments) -> u64 {
         let are_needed = oldest_segments.oldest_except(number) < file.tombstone_origin;
         file.kept_bytes() + if are_needed { file.tombstone_bytes } else { 0 }
     }
@@ -316,22 +316,22 @@ impl<D: Disk> FileStorage<D> {
         let segment_bytes = self.log.segment_bytes as u64;
         let oldest_segments = self.log.oldest_segments();
         let space = self.log.last_segment_space();
-        let (mut kept_total, mut dead) = (0, 0);
+        let (mut retained_sum, mut dead) = (0, 0);
         let mut best: Option<Candidate> = None;
         let mut oldest: Option<Candidate> = None;
         let mut tombstones = 0;
         for (number, file) in self.log.files.iter().enumerate() {
             let Some(file) = file.filter(|file| file.has_records()) else { continue };
             let number = FileId(u32::try_from(number).expect("fewer files than 2^32"));
-            let kept = self.kept(number, &file, &oldest_segments);
-            kept_total += kept;
-            tombstones += kept - file.kept_bytes();
-            if file.state != State::Sealed || space.is_some_and(|space| kept > space) {
+            let retained = self.retained(number, &file, &oldest_segments);
+            retained_sum += retained;
+            tombstones += retained - file.kept_bytes();
+            if file.state != State::Sealed || space.is_some_and(|space| retained > space) {
                 continue;
             }
-            let gain = gain(&file, kept);
+            let gain = gain(&file, retained);
             dead += gain;
-            let candidate = Candidate { kept, gain, file: number, id: file.id };
+            let candidate = Candidate { retained, gain, file: number, id: file.id };
             if best.is_none_or(|best| gain > best.gain) {
                 best = Some(candidate);
             }
@@ -341,29 +341,29 @@ impl<D: Disk> FileStorage<D> {
         }
         let is_load_light = self.is_load_light();
         self.compaction.awaits_light_load =
-            !is_load_light && dead * 100 > kept_total * DEAD_PERCENT_LIGHT;
+            !is_load_light && dead * 100 > retained_sum * DEAD_PERCENT_LIGHT;
         let percent = if is_load_light { DEAD_PERCENT_LIGHT } else { DEAD_PERCENT_BUSY };
-        let is_short = dead * 100 > kept_total * percent;
+        let is_over_limit = dead * 100 > retained_sum * percent;
         // If compaction falls behind, clients may write only as much as it has read.
-        let is_lagging = dead > kept_total * DEAD_PERCENT_MAX / 100 + 8 * segment_bytes;
+        let is_lagging = dead > retained_sum * DEAD_PERCENT_MAX / 100 + 8 * segment_bytes;
         self.log.set_credit(is_lagging.then_some(CREDIT_BYTES));
         // If many tombstones are retained only because older files exist, compact the oldest file
         // regardless of its dead data. This does not help if an even older file is corrupt, because
         // that file and the tombstones are kept.
         let is_oldest = oldest.is_some_and(|it| it.id < oldest_segments.oldest_except(it.file));
-        let pins_tombstones = is_oldest && tombstones * 8 > kept_total + segment_bytes;
+        let pins_tombstones = is_oldest && tombstones * 8 > retained_sum + segment_bytes;
         let is_starving = self.log.is_starving();
-        let chosen =
-            if pins_tombstones { oldest } else { best.filter(|_| is_short || is_starving) };
-        let Candidate { kept, gain, file, id } = chosen?;
+        let selected =
+            if pins_tombstones { oldest } else { best.filter(|_| is_over_limit || is_starving) };
+        let Candidate { retained, gain, file, id } = selected?;
         let file_bytes = u64::from(self.log.file(file).bytes);
         let gain_min = if is_starving { BLOCK_BYTES as u64 } else { file_bytes / 20 };
         if !pins_tombstones && gain < gain_min {
             return None;
         }
         let is_urgent =
-            is_starving || dead > kept_total * DEAD_PERCENT_URGENT / 100 + 2 * segment_bytes;
-        let is_empty = kept == 0 && self.log.file(file).live_bytes == 0;
+            is_starving || dead > retained_sum * DEAD_PERCENT_URGENT / 100 + 2 * segment_bytes;
+        let is_empty = retained == 0 && self.log.file(file).live_bytes == 0;
         let stage = if is_empty { Stage::Done } else { Stage::Next };
         let oldest_other = oldest_segments.oldest_except(file);
         Some(Work { file, id, oldest_other, offset: DATA_START, is_urgent, stage })
@@ -377,16 +377,16 @@ impl<D: Disk> FileStorage<D> {
         assert!(written >= self.compaction.written_bytes, "the written byte count never decreases");
         let since = written - self.compaction.written_bytes;
         if now >= self.compaction.interval_end {
-            let was_unused = self.uses_since() < IDLE_REQUESTS_PER_INTERVAL;
-            let use_count = self.use_count();
+            let was_idle = self.recent_requests() < IDLE_REQUESTS_PER_INTERVAL;
+            let request_count = self.request_count();
             let compaction = &mut self.compaction;
-            compaction.written_last = since;
-            compaction.was_unused = was_unused;
-            compaction.use_count = use_count;
+            compaction.written_previous = since;
+            compaction.was_idle = was_idle;
+            compaction.request_count = request_count;
             compaction.written_bytes = written;
             compaction.interval_end = now + INTERVAL;
         }
-        self.compaction.written_last.max(since)
+        self.compaction.written_previous.max(since)
     }
 
     /// Returns true if the write load is light.
@@ -395,27 +395,27 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Returns true if both the previous and the current interval had few reads and writes.
-    fn is_unused(&self) -> bool {
-        self.compaction.was_unused && self.uses_since() < IDLE_REQUESTS_PER_INTERVAL
+    fn is_idle(&self) -> bool {
+        self.compaction.was_idle && self.recent_requests() < IDLE_REQUESTS_PER_INTERVAL
     }
 
     /// Returns the number of client reads and writes in the current interval.
-    fn uses_since(&self) -> u64 {
-        self.use_count().abs_diff(self.compaction.use_count)
+    fn recent_requests(&self) -> u64 {
+        self.request_count().abs_diff(self.compaction.request_count)
     }
 
-    fn use_count(&self) -> u64 {
+    fn request_count(&self) -> u64 {
         self.counters.hit_count + self.counters.miss_count + self.log.counters.record_count
     }
 
     fn read_chunk(&mut self, work: &mut Work, bytes: usize) {
-        let left = (self.log.file(work.file).data_end as usize).saturating_sub(work.offset);
-        if left == 0 {
+        let remaining = (self.log.file(work.file).data_end as usize).saturating_sub(work.offset);
+        if remaining == 0 {
             work.stage = Stage::Done;
             return;
         }
         let mut buffer = std::mem::take(&mut self.compaction.buffer);
-        buffer.resize(bytes.min(left), 0);
+        buffer.resize(bytes.min(remaining), 0);
         let offset = work.offset as u64;
         let id = self.log.disk.start(Op::Read { file: work.file, offset, buffer });
         work.stage = Stage::Reading { id, started_at: self.log.now() };
@@ -426,10 +426,10 @@ impl<D: Disk> FileStorage<D> {
         let Stage::Reading { started_at, .. } = work.stage else {
             unreachable!("a compaction read is in flight");
         };
-        let took = self.log.now().saturating_since(started_at).min(Duration::from_millis(100));
-        let mut pause_until = self.log.now() + took;
+        let elapsed = self.log.now().saturating_since(started_at).min(Duration::from_millis(100));
+        let mut pause_until = self.log.now() + elapsed;
         if let Some(buffer) = buffer.as_ref()
-            && !self.is_unused()
+            && !self.is_idle()
         {
             pause_until = pause_until.max(started_at + self.pace(buffer.len()));
         }
@@ -451,13 +451,13 @@ impl<D: Disk> FileStorage<D> {
             return self.quarantine(work.file, work.offset, "a commit is damaged");
         };
         let end = header.bytes as usize;
-        let whole = end.next_multiple_of(BLOCK_BYTES);
-        if whole > bytes.len() {
-            let left = self.log.file(work.file).data_end as usize - work.offset;
-            if whole > left {
+        let padded_len = end.next_multiple_of(BLOCK_BYTES);
+        if padded_len > bytes.len() {
+            let remaining = self.log.file(work.file).data_end as usize - work.offset;
+            if padded_len > remaining {
                 return self.quarantine(work.file, work.offset, "a commit is damaged");
             }
-            self.read_chunk(&mut work, whole);
+            self.read_chunk(&mut work, padded_len);
         } else {
             work.stage = Stage::Chunk { bytes, at: COMMIT_HEADER_BYTES, end };
         }
@@ -576,10 +576,10 @@ impl<D: Disk> FileStorage<D> {
         }
         let location = Location { file: work.file, offset };
         let key_id = self.key_id(token, mutation.key);
-        let known = self.index.find(key_id);
-        let is_pointed_at =
-            record.header.kind != Kind::Clear && known.is_some_and(|it| it.location == location);
-        let is_replaced = record.header.kind != Kind::Clear && known.is_some() && !is_pointed_at;
+        let indexed = self.index.find(key_id);
+        let is_indexed =
+            record.header.kind != Kind::Clear && indexed.is_some_and(|it| it.location == location);
+        let is_replaced = record.header.kind != Kind::Clear && indexed.is_some() && !is_indexed;
         if is_replaced {
             return CopyOutcome::Done;
         }
@@ -592,12 +592,12 @@ impl<D: Disk> FileStorage<D> {
             priority: Priority::Compaction,
         };
         let mut buried = Mutation { value: None, expires_at: None, ..*mutation };
-        if is_pointed_at {
-            let known = known.expect("the record is indexed");
-            if known.is_tombstone {
+        if is_indexed {
+            let indexed = indexed.expect("the record is indexed");
+            if indexed.is_tombstone {
                 // With `Tombstones::Keep`, the value of an expired record is freed only in the
                 // index.
-                buried.expires_at = known.expires_at;
+                buried.expires_at = indexed.expires_at;
                 append.kind = Kind::of_mutation(&buried);
                 append.mutation = &buried;
             }
@@ -618,8 +618,8 @@ impl<D: Disk> FileStorage<D> {
         }
         let Ok(to) = self.log.append(&append) else { return self.stall() };
         self.compacted_bytes += record.bytes as u64;
-        if is_pointed_at {
-            self.repoint(key_id, known.expect("the record is indexed"), append.mutation, to);
+        if is_indexed {
+            self.repoint(key_id, indexed.expect("the record is indexed"), append.mutation, to);
         }
         CopyOutcome::Done
     }
@@ -646,19 +646,19 @@ impl<D: Disk> FileStorage<D> {
     fn repoint(
         &mut self,
         key_id: super::KeyId,
-        known: super::Indexed,
+        indexed: super::Indexed,
         mutation: &Mutation<'_>,
         to: Location,
     ) {
         let payload = gridkv_cluster::mutation::payload_bytes(mutation);
-        self.mark_dead(&known);
+        self.mark_dead(&indexed);
         let moved = super::Indexed {
             location: to,
             payload_bytes: u32::try_from(payload).expect("a record fits a segment"),
-            ..known
+            ..indexed
         };
-        if moved.payload_bytes == known.payload_bytes {
-            self.index.relocate(key_id, known.location, to);
+        if moved.payload_bytes == indexed.payload_bytes {
+            self.index.relocate(key_id, indexed.location, to);
         } else {
             self.index.put(key_id, &moved);
         }
@@ -667,17 +667,17 @@ impl<D: Disk> FileStorage<D> {
     }
 }
 
-/// Returns the bytes reclaimed by copying `kept` bytes out of a sealed file. The table of contents
+/// Returns the bytes reclaimed by copying `retained` bytes out of a sealed file. The table of contents
 /// and the slack that was too small for another record are excluded, because the next file needs
 /// them again. Otherwise a WAL with only live records would be compacted forever.
-fn gain(file: &File, kept: u64) -> u64 {
+fn gain(file: &File, retained: u64) -> u64 {
     let file_bytes = u64::from(file.bytes);
-    if kept == 0 {
+    if retained == 0 {
         return file_bytes;
     }
     let unused = file_bytes.saturating_sub(u64::from(file.data_end));
     // The segment was closed early, at a restart or for a snapshot.
-    let cut_short = if unused * 2 > file_bytes { unused } else { 0 };
+    let unused_tail = if unused * 2 > file_bytes { unused } else { 0 };
     let records = u64::from(file.data_end).saturating_sub(DATA_START as u64);
-    records.saturating_sub(kept) + cut_short
+    records.saturating_sub(retained) + unused_tail
 }

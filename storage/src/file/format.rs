@@ -185,13 +185,13 @@ impl Kind {
 }
 
 /// Returns the salt that makes a checksum specific to a segment.
-const fn mix(segment: SegmentId) -> u64 {
+const fn salt(segment: SegmentId) -> u64 {
     (segment.0 as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 /// Returns the checksum of `bytes`, salted with the segment number.
 pub(in crate::file) fn checksum(bytes: &[u8], segment: SegmentId) -> u64 {
-    xxh3_64(bytes) ^ mix(segment)
+    xxh3_64(bytes) ^ salt(segment)
 }
 
 pub(in crate::file) fn u64_at(bytes: &[u8], at: usize) -> u64 {
@@ -381,13 +381,13 @@ impl CommitHeader {
     pub(crate) fn is_corrupt_header(segment: SegmentId, index: u32, bytes: &[u8]) -> bool {
         let Some(header) = bytes.get(..COMMIT_HEADER_BYTES) else { return false };
         let (commit_bytes, record_count) = (u32_at(header, 16), u32_at(header, 20));
-        let is_sensible = (1..=commit_bytes / record_bytes(0) as u32).contains(&record_count);
+        let is_plausible = (1..=commit_bytes / record_bytes(0) as u32).contains(&record_count);
         let mut restored = [0; COMMIT_HEADER_BYTES];
         restored.copy_from_slice(header);
         restored[8..12].copy_from_slice(&segment.0.to_le_bytes());
         let is_restored = u64_at(header, 0) == checksum(&restored[8..], segment);
         let is_next = u32_at(header, 12) == index;
-        is_restored || (u32_at(header, 8) == segment.0 && (is_next || is_sensible))
+        is_restored || (u32_at(header, 8) == segment.0 && (is_next || is_plausible))
     }
 }
 
@@ -467,8 +467,8 @@ fn record_ends(header: &[u8]) -> (usize, usize) {
 pub(crate) fn read_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_>> {
     let header = bytes.get(..RECORD_HEADER_BYTES)?;
     let (_, end) = record_ends(header);
-    let whole = bytes.get(..end)?;
-    if u32_at(header, 0) != record_checksum(&whole[4..], segment) {
+    let encoded = bytes.get(..end)?;
+    if u32_at(header, 0) != record_checksum(&encoded[4..], segment) {
         return None;
     }
     parse_record(segment, bytes)
@@ -479,13 +479,13 @@ pub(crate) fn read_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_>
 pub(crate) fn parse_record(segment: SegmentId, bytes: &[u8]) -> Option<Record<'_>> {
     let header = bytes.get(..RECORD_HEADER_BYTES)?;
     let (archive_end, end) = record_ends(header);
-    let whole = bytes.get(..end)?;
+    let encoded = bytes.get(..end)?;
     let packed = u32_at(header, 4);
     let kind = Kind::of(packed >> ARCHIVE_BITS & KIND_MASK)?;
-    let mutation = access(&whole[RECORD_HEADER_BYTES..archive_end]).ok()?;
+    let mutation = access(&encoded[RECORD_HEADER_BYTES..archive_end]).ok()?;
     let is_consistent = mutation.key.len() == u32_at(header, 8) as usize
         && mutation.value.is_some() == (kind == Kind::Value);
-    let origin = if end > archive_end { SegmentId(u32_at(whole, archive_end)) } else { segment };
+    let origin = if end > archive_end { SegmentId(u32_at(encoded, archive_end)) } else { segment };
     let header = RecordHeader { kind, origin };
     let record = Record { header, mutation, bytes: end.next_multiple_of(GRANULE_BYTES) };
     is_consistent.then_some(record)
@@ -544,7 +544,7 @@ impl Entry {
             Kind::Tombstone | Kind::Clear | Kind::Promise | Kind::Purge => u64::from(self.origin.0),
         };
         assert!(self.payload_bytes <= PAYLOAD_MASK);
-        let sized = self.payload_bytes
+        let packed_size = self.payload_bytes
             | self.kind.code() << PAYLOAD_BITS
             | if self.expires_at.is_some() { HAS_EXPIRY } else { 0 };
         let mut bytes = [0; ENTRY_BYTES];
@@ -554,7 +554,7 @@ impl Entry {
         // The node id is stored above the 48 bits of the expiry.
         bytes[22..24].copy_from_slice(&self.version.node.0.to_le_bytes());
         bytes[24..28].copy_from_slice(&self.offset.to_le_bytes());
-        bytes[28..32].copy_from_slice(&sized.to_le_bytes());
+        bytes[28..32].copy_from_slice(&packed_size.to_le_bytes());
         bytes[32..36].copy_from_slice(&self.fingerprint.to_le_bytes());
         bytes
     }
@@ -568,7 +568,7 @@ impl Entry {
     fn read(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; ENTRY_BYTES] = bytes.try_into().ok()?;
         let extra = u64_at(bytes, 16) & ((1 << 48) - 1);
-        let sized = u32_at(bytes, 28);
+        let packed_size = u32_at(bytes, 28);
         let kind = Self::read_kind(bytes)?;
         let has_origin = !matches!(kind, Kind::Value | Kind::Ended);
         Some(Self {
@@ -578,11 +578,11 @@ impl Entry {
                 timestamp: Timestamp(u64_at(bytes, 8)),
                 node: NodeId(u16_at(bytes, 22)),
             },
-            expires_at: (sized & HAS_EXPIRY != 0).then(|| WallTime::from_millis(extra)),
+            expires_at: (packed_size & HAS_EXPIRY != 0).then(|| WallTime::from_millis(extra)),
             kind,
             origin: SegmentId(if has_origin { extra as u32 } else { 0 }),
             offset: u32_at(bytes, 24),
-            payload_bytes: sized & PAYLOAD_MASK,
+            payload_bytes: packed_size & PAYLOAD_MASK,
         })
     }
 }
@@ -613,7 +613,7 @@ pub(crate) fn encode_trailer(
     bytes[24..28].copy_from_slice(&trailer.data_end.to_le_bytes());
     bytes[28..32].copy_from_slice(&trailer.purge_count.to_le_bytes());
     write_version(&mut bytes[32..48], trailer.version_max);
-    let sum = entries_sum ^ mix(segment) ^ xxh3_64(&bytes[8..]);
+    let sum = entries_sum ^ salt(segment) ^ xxh3_64(&bytes[8..]);
     bytes[..8].copy_from_slice(&sum.to_le_bytes());
     bytes
 }
@@ -648,6 +648,6 @@ pub(crate) fn read_contents(
         return None;
     }
     let entries = || tail[..end].chunks_exact(ENTRY_BYTES);
-    let are_known = entries().all(|entry| Entry::read_kind(entry).is_some());
-    are_known.then(|| entries().filter_map(Entry::read))
+    let are_kinds_valid = entries().all(|entry| Entry::read_kind(entry).is_some());
+    are_kinds_valid.then(|| entries().filter_map(Entry::read))
 }

@@ -99,13 +99,13 @@ use crate::registry::OpenError;
 /// Maximum number of records read for one step of a scan.
 const SCAN_LOADS_MAX: usize = 256;
 /// Number of sampling attempts for a random record before falling back to a linear search.
-const DRAW_COUNT_MAX: usize = 64;
+const SAMPLE_ATTEMPTS_MAX: usize = 64;
 /// Maximum number of index partitions and entries examined by that linear search.
-const RANDOM_PARTS: usize = 4_096;
+const RANDOM_SEARCH_BUDGET: usize = 4_096;
 /// Size of a tombstone with a key of typical length.
 const TOMBSTONE_BYTES: u64 = record_bytes(32) as u64;
 /// Number of partitions of a cleared index freed per step.
-const PARTS_FREED_PER_STEP: usize = 64;
+const PARTITIONS_FREED_PER_STEP: usize = 64;
 /// Minimum memory reserved for a new key, in bytes. Most of it covers fields that do not fit into
 /// an entry.
 const ENTRY_BYTES: u64 = 64;
@@ -226,22 +226,22 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns the index entry of the key's live record.
     fn find_live(&self, key_id: KeyId, now: WallTime) -> Option<Indexed> {
-        let known = self.index.find(key_id)?;
-        let is_live = !known.is_tombstone && !is_past(known.expires_at, now);
-        is_live.then_some(known)
+        let indexed = self.index.find(key_id)?;
+        let is_live = !indexed.is_tombstone && !is_past(indexed.expires_at, now);
+        is_live.then_some(indexed)
     }
 
     /// Returns the record of an index entry if it is loaded or still in a write buffer. Does not
     /// consult the cache.
-    fn in_memory(&self, key_id: KeyId, key: &[u8], known: &Indexed) -> Lookup<'_> {
-        let record = if let Some(loaded) = self.reads.loaded(key_id, known.location) {
+    fn in_memory(&self, key_id: KeyId, key: &[u8], indexed: &Indexed) -> Lookup<'_> {
+        let record = if let Some(loaded) = self.reads.loaded(key_id, indexed.location) {
             match loaded.record() {
                 Some(record) => Some(record),
                 // Only the key was read.
                 None => return Lookup::OnDisk,
             }
-        } else if let Some(staged) = self.log.staged(known.location) {
-            format::read_record(self.log.file(known.location.file).id, staged)
+        } else if let Some(staged) = self.log.staged(indexed.location) {
+            format::read_record(self.log.file(indexed.location.file).id, staged)
         } else {
             return Lookup::OnDisk;
         };
@@ -249,8 +249,8 @@ impl<D: Disk> FileStorage<D> {
             Some(record) if record.mutation.key == key => Lookup::Found(Record {
                 value: record.mutation.value.unwrap_or_default(),
                 value_type: record.mutation.value_type,
-                version: known.version,
-                expires_at: known.expires_at,
+                version: indexed.version,
+                expires_at: indexed.expires_at,
             }),
             // The index entry belongs to another key with the same key id.
             _ => Lookup::Absent,
@@ -259,7 +259,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Appends a mutation that has passed the version check, and updates the cache and the index.
     /// Returns the key's previous index entry.
-    fn apply_won(
+    fn apply_newer(
         &mut self,
         key_id: KeyId,
         mutation: &Mutation<'_>,
@@ -267,9 +267,10 @@ impl<D: Disk> FileStorage<D> {
         now: WallTime,
         priority: Priority,
     ) -> Result<Option<Indexed>, Error> {
-        let is_kept = self.tombstones == Tombstones::Keep;
-        let is_dead = mutation.value.is_none() || (is_past(mutation.expires_at, now) && !is_kept);
-        let expires_at = mutation.expires_at.filter(|_| is_kept);
+        let keeps_dead = self.tombstones == Tombstones::Keep;
+        let is_dead =
+            mutation.value.is_none() || (is_past(mutation.expires_at, now) && !keeps_dead);
+        let expires_at = mutation.expires_at.filter(|_| keeps_dead);
         let tombstone = Mutation { value: None, expires_at, ..*mutation };
         let written = if is_dead { &tombstone } else { mutation };
         let location = self.append(&Append {
@@ -281,7 +282,7 @@ impl<D: Disk> FileStorage<D> {
             priority: if is_dead { Priority::Deletion } else { priority },
         })?;
         let payload = u32::try_from(payload_bytes(written)).expect("a record fits a segment");
-        let known = Indexed {
+        let indexed = Indexed {
             location,
             version: mutation.version,
             expires_at: written.expires_at,
@@ -291,17 +292,17 @@ impl<D: Disk> FileStorage<D> {
         if is_dead {
             self.cache.forget(token, mutation.key);
         } else {
-            self.cache.keep(token, mutation, now);
+            self.cache.put_record(token, mutation, now);
         }
         if is_dead && self.tombstones == Tombstones::Drop {
             self.floor = self.floor.max(mutation.version);
             // A reply that exposes the deletion must wait until the deletion is durable.
             self.transient_tombstones.push_back((self.log.appended(), key_id));
         }
-        let before = self.index.put(key_id, &known);
-        before.iter().for_each(|before| self.mark_dead(before));
-        self.mark_live(&known);
-        Ok(before)
+        let previous = self.index.put(key_id, &indexed);
+        previous.iter().for_each(|previous| self.mark_dead(previous));
+        self.mark_live(&indexed);
+        Ok(previous)
     }
 
     /// Removes durable tombstones from the index.
@@ -312,21 +313,23 @@ impl<D: Disk> FileStorage<D> {
                 return;
             }
             self.transient_tombstones.pop_front();
-            let known = self.index.find(key_id).filter(|known| known.is_tombstone);
+            let indexed = self.index.find(key_id).filter(|indexed| indexed.is_tombstone);
             // A key that was deleted again is handled by its later queue entry.
-            let Some(known) = known.filter(|it| self.log.unsettled(it.location).is_none()) else {
+            let Some(indexed) = indexed.filter(|it| self.log.unsettled(it.location).is_none())
+            else {
                 continue;
             };
             self.index.remove(key_id);
-            self.mark_dead(&known);
-            let bytes = record_bytes(known.payload_bytes as usize) as u64;
-            self.log.file_mut(known.location.file).tombstone_bytes += bytes;
+            self.mark_dead(&indexed);
+            let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
+            self.log.file_mut(indexed.location.file).tombstone_bytes += bytes;
         }
     }
 
     fn append(&mut self, append: &Append<'_>) -> Result<Location, Error> {
         let location = self.log.append(append);
-        let location = location.map_err(|refusal| self.refused(refusal, append.priority))?;
+        let location =
+            location.map_err(|refusal| self.rejection_error(refusal, append.priority))?;
         // Count client writes only. Compaction appends to the WAL directly.
         self.log.counters.record_count += 1;
         self.log.counters.record_bytes += record_bytes(payload_bytes(append.mutation)) as u64;
@@ -334,7 +337,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Converts the WAL's rejection of a record into the error for the caller.
-    fn refused(&mut self, refusal: Refusal, priority: Priority) -> Error {
+    fn rejection_error(&mut self, refusal: Refusal, priority: Priority) -> Error {
         match refusal {
             Refusal::Busy => Error::Busy(self.reads.wait_for_space()),
             // A deletion waits for compaction, which now also accepts files that reclaim little
@@ -349,26 +352,26 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Accounts for a record that the index now points to.
-    fn mark_live(&mut self, known: &Indexed) {
-        self.count_live(known);
-        let bytes = record_bytes(known.payload_bytes as usize) as u64;
-        let file = self.log.file_mut(known.location.file);
-        if known.is_tombstone && known.expires_at.is_none() {
+    fn mark_live(&mut self, indexed: &Indexed) {
+        self.count_live(indexed);
+        let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
+        let file = self.log.file_mut(indexed.location.file);
+        if indexed.is_tombstone && indexed.expires_at.is_none() {
             // The tombstone is in the index, so it counts as live and not as a WAL-only tombstone.
             file.tombstone_bytes = file.tombstone_bytes.saturating_sub(bytes);
         }
     }
 
     /// Adds a record to the live bytes of its file.
-    fn count_live(&mut self, known: &Indexed) {
-        let bytes = record_bytes(known.payload_bytes as usize) as u64;
-        self.log.file_mut(known.location.file).live_bytes += bytes;
+    fn count_live(&mut self, indexed: &Indexed) {
+        let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
+        self.log.file_mut(indexed.location.file).live_bytes += bytes;
     }
 
     /// Subtracts a record from the live bytes of its file.
-    fn mark_dead(&mut self, known: &Indexed) {
-        let bytes = record_bytes(known.payload_bytes as usize) as u64;
-        let file = self.log.file_mut(known.location.file);
+    fn mark_dead(&mut self, indexed: &Indexed) {
+        let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
+        let file = self.log.file_mut(indexed.location.file);
         assert!(file.live_bytes >= bytes, "live bytes cover the record");
         file.live_bytes -= bytes;
     }
@@ -381,27 +384,27 @@ impl<D: Disk> FileStorage<D> {
         {
             observer(StoreEvent::Removed { token, key: None, cause: RemovalCause::Expired });
         }
-        let Some(known) = self.index.find(key_id) else { return };
+        let Some(indexed) = self.index.find(key_id) else { return };
         match self.tombstones {
             Tombstones::Drop => {
-                self.floor = self.floor.max(known.version);
-                if let Some(position) = self.log.unsettled(known.location) {
+                self.floor = self.floor.max(indexed.version);
+                if let Some(position) = self.log.unsettled(indexed.location) {
                     self.dropped_at = self.dropped_at.max(position);
                 }
                 self.index.remove(key_id);
-                self.mark_dead(&known);
+                self.mark_dead(&indexed);
                 // The record shadows older ones, so compaction will convert it into a tombstone.
-                let file = self.log.file_mut(known.location.file);
+                let file = self.log.file_mut(indexed.location.file);
                 file.tombstone_bytes += TOMBSTONE_BYTES;
                 file.tombstone_origin = file.tombstone_origin.max(file.id);
             }
             Tombstones::Keep => {
-                let ended = Indexed { is_tombstone: true, ..known };
-                self.index.put(key_id, &ended);
+                let expired = Indexed { is_tombstone: true, ..indexed };
+                self.index.put(key_id, &expired);
                 // Compaction frees the space of the value.
-                let bytes = record_bytes(known.payload_bytes as usize) as u64;
-                let file = self.log.file_mut(known.location.file);
-                file.buried_bytes += bytes.saturating_sub(TOMBSTONE_BYTES);
+                let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
+                let file = self.log.file_mut(indexed.location.file);
+                file.expired_bytes += bytes.saturating_sub(TOMBSTONE_BYTES);
             }
         }
     }
@@ -429,7 +432,7 @@ impl<D: Disk> FileStorage<D> {
     /// limit. The work per call is bounded, and later event loop iterations continue it. Returns
     /// true if memory use is, or will be, within the limit.
     fn reclaim_memory(&mut self, added_bytes: u64, now: WallTime) -> bool {
-        self.index.free_some(PARTS_FREED_PER_STEP);
+        self.index.free_some(PARTITIONS_FREED_PER_STEP);
         let max_bytes = self.memory_bytes_max.unwrap_or(u64::MAX);
         let index_bytes = self.index.bytes() + added_bytes;
         let has_more = self.cache.trim(max_bytes.saturating_sub(index_bytes), now);
@@ -444,19 +447,20 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Samples a random live record.
-    fn draw_live(&mut self, now: WallTime) -> Option<(KeyId, Indexed)> {
-        let is_live = |known: &Indexed| !known.is_tombstone && !is_past(known.expires_at, now);
-        for _ in 0..DRAW_COUNT_MAX {
+    fn sample_live(&mut self, now: WallTime) -> Option<(KeyId, Indexed)> {
+        let is_live =
+            |indexed: &Indexed| !indexed.is_tombstone && !is_past(indexed.expires_at, now);
+        for _ in 0..SAMPLE_ATTEMPTS_MAX {
             let drawn = self.index.draw(self.rng.u64(..), self.rng.u64(..));
-            if let Some((key_id, known)) = drawn.filter(|(_, known)| is_live(known)) {
-                return Some((key_id, known));
+            if let Some((key_id, indexed)) = drawn.filter(|(_, indexed)| is_live(indexed)) {
+                return Some((key_id, indexed));
             }
         }
-        self.index.entry_from(self.rng.u64(..), self.rng.u64(..), RANDOM_PARTS, is_live)
+        self.index.entry_from(self.rng.u64(..), self.rng.u64(..), RANDOM_SEARCH_BUDGET, is_live)
     }
 
-    fn entry<'a>(&self, token: Token, key: &'a [u8], known: &Indexed) -> Entry<'a> {
-        Entry { token, key, version: known.version, expires_at: known.expires_at }
+    fn entry<'a>(&self, token: Token, key: &'a [u8], indexed: &Indexed) -> Entry<'a> {
+        Entry { token, key, version: indexed.version, expires_at: indexed.expires_at }
     }
 
     /// Dispatches disk completions to the components that submitted the operations.
@@ -500,16 +504,16 @@ impl<D: Disk> FileStorage<D> {
 
 impl<D: Disk> FileStorage<D> {
     /// Returns true if the record's key is in memory.
-    fn has_key(&self, key_id: KeyId, known: &Indexed) -> bool {
-        self.key_of(key_id, known).is_some()
+    fn has_key(&self, key_id: KeyId, indexed: &Indexed) -> bool {
+        self.key_of(key_id, indexed).is_some()
     }
 
     /// Returns the record's key if it is in memory.
-    fn key_of(&self, key_id: KeyId, known: &Indexed) -> Option<&[u8]> {
-        if let Some(loaded) = self.reads.loaded(key_id, known.location) {
+    fn key_of(&self, key_id: KeyId, indexed: &Indexed) -> Option<&[u8]> {
+        if let Some(loaded) = self.reads.loaded(key_id, indexed.location) {
             return loaded.key();
         }
-        if let Some(staged) = self.log.staged(known.location) {
+        if let Some(staged) = self.log.staged(indexed.location) {
             return format::read_key(staged);
         }
         let token = self.range.token_at(key_id.position)?;
@@ -517,8 +521,8 @@ impl<D: Disk> FileStorage<D> {
         cached.or_else(|| self.scan_reads.key(key_id))
     }
 
-    fn with_key(&self, key_id: KeyId, known: &Indexed, visit: impl FnOnce(&[u8])) {
-        if let Some(key) = self.key_of(key_id, known) {
+    fn with_key(&self, key_id: KeyId, indexed: &Indexed, visit: impl FnOnce(&[u8])) {
+        if let Some(key) = self.key_of(key_id, indexed) {
             visit(key);
         }
     }

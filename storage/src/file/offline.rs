@@ -205,8 +205,8 @@ pub fn has_damaged_records(bytes: &[u8]) -> bool {
     let Some(data) = bytes.get(..data_end.unwrap_or(bytes.len())) else { return true };
     // The tokens are unused, so any token key will do.
     let scanned = scan(id, data, &TokenKey::new([0; TokenKey::BYTES]));
-    let is_short = data_end.map_or(scanned.has_damaged_tail, |end| scanned.end < end);
-    is_short || !scanned.holes.is_empty()
+    let is_truncated = data_end.map_or(scanned.has_damaged_tail, |end| scanned.end < end);
+    is_truncated || !scanned.holes.is_empty()
 }
 
 impl<D: Disk> FileStorage<D> {
@@ -238,7 +238,7 @@ impl<D: Disk> FileStorage<D> {
         if scanned.end < len {
             holes.push((scanned.end, len - scanned.end));
         }
-        if holes.is_empty() && !self.contents_agree(file, &bytes, &scanned)? {
+        if holes.is_empty() && !self.contents_match(file, &bytes, &scanned)? {
             let file_bytes = u64::from(self.log.file(file).bytes);
             report.damages.push(Damage {
                 file: name.clone(),
@@ -249,10 +249,10 @@ impl<D: Disk> FileStorage<D> {
             });
         }
         for (offset, bytes) in holes {
-            let is_known = report.damages.iter().any(|damage| {
+            let is_reported = report.damages.iter().any(|damage| {
                 damage.file == name && damage.offset == offset as u64 && damage.what == "records"
             });
-            if !is_known {
+            if !is_reported {
                 report.damages.push(Damage {
                     file: name.clone(),
                     segment: Some(id.0),
@@ -267,7 +267,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns true if a segment's table of contents, which recovery trusts without reading the
     /// records, matches the records. A missing or corrupt table of contents is reported elsewhere.
-    fn contents_agree(
+    fn contents_match(
         &mut self,
         file: FileId,
         bytes: &[u8],
@@ -283,12 +283,13 @@ impl<D: Disk> FileStorage<D> {
         }
         let Some(entries) = read_contents(id, &tail) else { return Ok(true) };
         let entries: Vec<Entry> = entries.collect();
-        let own_key = self.token_key.id();
-        let is_of_key = matches!(
-            first_block(&bytes[..BLOCK_BYTES]), FirstBlock::Header(it) if it.token_key == own_key
+        let store_key_id = self.token_key.id();
+        let uses_store_key = matches!(
+            first_block(&bytes[..BLOCK_BYTES]), FirstBlock::Header(it) if it.token_key == store_key_id
         );
         let last = entries.iter().zip(&scanned.entries).rfind(|(entry, _)| entry.kind.has_key());
-        let has_tokens = is_of_key && last.is_none_or(|(entry, (_, it))| entry.token == it.token);
+        let has_tokens =
+            uses_store_key && last.is_none_or(|(entry, (_, it))| entry.token == it.token);
         // Tokens computed with another key are recomputed when a node opens the segment.
         let comparable = |entry: &Entry| match entry.kind {
             Kind::Purge => *entry,
@@ -299,7 +300,7 @@ impl<D: Disk> FileStorage<D> {
         Ok(entries.iter().map(comparable).eq(scanned))
     }
 
-    fn read_error(&self, source: OpenFailure) -> OfflineError {
+    fn open_error(&self, source: OpenFailure) -> OfflineError {
         OfflineError::Open { directory: self.directory.clone(), source }
     }
 
@@ -308,7 +309,7 @@ impl<D: Disk> FileStorage<D> {
         &mut self,
         file: FileId,
         cut: Timestamp,
-        is_wanted: &dyn Fn(&[u8]) -> bool,
+        includes: &dyn Fn(&[u8]) -> bool,
         deleted: &mut Deleted,
     ) -> Result<(), OpenFailure> {
         let (id, len) = (self.log.file(file).id, self.log.file(file).data_end as usize);
@@ -324,9 +325,9 @@ impl<D: Disk> FileStorage<D> {
                 return;
             }
             match record.header.kind {
-                Kind::Tombstone | Kind::Ended if is_wanted(key) => {
-                    let known = deleted.keys.entry(key.into()).or_default();
-                    *known = (*known).max(version);
+                Kind::Tombstone | Kind::Ended if includes(key) => {
+                    let stored = deleted.keys.entry(key.into()).or_default();
+                    *stored = (*stored).max(version);
                 }
                 Kind::Clear => deleted.cleared = deleted.cleared.max(version),
                 Kind::Tombstone | Kind::Ended | Kind::Value | Kind::Promise | Kind::Purge => {}
@@ -350,8 +351,8 @@ impl<D: Disk> FileStorage<D> {
             }
             let token = self.token_key.token(record.mutation.key);
             let location = Location { file, offset: u32::try_from(offset).unwrap_or(u32::MAX) };
-            let known = self.index.find(self.key_id(token, record.mutation.key));
-            if known.is_some_and(|known| known.location == location && !known.is_tombstone) {
+            let stored = self.index.find(self.key_id(token, record.mutation.key));
+            if stored.is_some_and(|stored| stored.location == location && !stored.is_tombstone) {
                 result = visit(&record.mutation);
             }
         });
@@ -388,10 +389,10 @@ impl Window {
 
     /// Returns the window of a set of snapshots that were taken together, or `None` if the set is
     /// empty.
-    pub fn of<'n>(notes: impl IntoIterator<Item = &'n SnapshotInfo>) -> Option<Self> {
-        notes.into_iter().fold(None, |window, note| {
-            let cleared = note.part.as_ref().map_or(Version::ZERO, |part| part.cleared);
-            Some(window.unwrap_or_else(|| Self::up_to(note.cut)).after_flush(cleared))
+    pub fn of<'n>(snapshots: impl IntoIterator<Item = &'n SnapshotInfo>) -> Option<Self> {
+        snapshots.into_iter().fold(None, |window, snapshot| {
+            let cleared = snapshot.part.as_ref().map_or(Version::ZERO, |part| part.cleared);
+            Some(window.unwrap_or_else(|| Self::up_to(snapshot.cut)).after_flush(cleared))
         })
     }
 }
@@ -415,7 +416,7 @@ pub fn restore(
         shard_count: shards.len(),
         are_replicas: from.len() > 1,
         view: &|number| view(shards[number].0, shards[number].1, window.cut),
-        is_wanted: &|_, _| true,
+        includes: &|_, _| true,
     };
     source.fill(window, to, method)
 }
@@ -448,8 +449,8 @@ pub fn read_copies<D: Disk + Clone>(
         FileStorage::view(disk.clone(), setup.clone(), options, extent)
             .map_err(|source| OfflineError::Open { directory: setup.directory.clone(), source })
     };
-    let is_wanted = &|_, _: &[u8]| true;
-    let source = Source { shard_count: copies.len(), are_replicas: true, view: &view, is_wanted };
+    let includes = &|_, _: &[u8]| true;
+    let source = Source { shard_count: copies.len(), are_replicas: true, view: &view, includes };
     let (restored, _) = source.visit(window, &mut |mutation| {
         visit(mutation);
         Ok(())
@@ -465,7 +466,7 @@ pub(super) struct Source<'a, D> {
     /// Opens a shard read-only. The previous shard is closed before the next is opened.
     pub(super) view: &'a dyn Fn(usize) -> Result<(FileStorage<D>, Recovered), OfflineError>,
     /// Returns true if the given shard's records of the given key are included.
-    pub(super) is_wanted: &'a dyn Fn(usize, &[u8]) -> bool,
+    pub(super) includes: &'a dyn Fn(usize, &[u8]) -> bool,
 }
 
 impl<D: Disk> Source<'_, D> {
@@ -497,9 +498,9 @@ impl<D: Disk> Source<'_, D> {
         for number in (0..self.shard_count).filter(|_| self.are_replicas) {
             let (mut store, _) = (self.view)(number)?;
             for file in store.file_numbers() {
-                let is_wanted = |key: &[u8]| (self.is_wanted)(number, key);
-                let noted = store.collect_deleted(file, cut, &is_wanted, &mut deleted);
-                noted.map_err(|source| store.read_error(source))?;
+                let includes = |key: &[u8]| (self.includes)(number, key);
+                let collected = store.collect_deleted(file, cut, &includes, &mut deleted);
+                collected.map_err(|source| store.open_error(source))?;
             }
         }
         for number in 0..self.shard_count {
@@ -512,11 +513,11 @@ impl<D: Disk> Source<'_, D> {
             for file in store.file_numbers() {
                 let visited = store.visit_live(file, &mut |mutation| {
                     missing_count = missing_count.saturating_sub(1);
-                    let counts =
-                        (self.is_wanted)(number, mutation.key) && !deleted.covers(mutation);
-                    if counts { visit(mutation) } else { Ok(()) }
+                    let should_visit =
+                        (self.includes)(number, mutation.key) && !deleted.covers(mutation);
+                    if should_visit { visit(mutation) } else { Ok(()) }
                 });
-                visited.map_err(|source| store.read_error(source))??;
+                visited.map_err(|source| store.open_error(source))??;
             }
             restored.missing_count += missing_count;
             tracing::info!(
@@ -638,9 +639,9 @@ impl Target {
     fn close(&mut self) -> Result<(), OfflineError> {
         self.store.close();
         // A WAL that is out of space has not failed, but its last records are still unwritten.
-        let is_whole = self.store.durable() >= self.store.appended();
+        let is_durable = self.store.durable() >= self.store.appended();
         let source = match self.store.has_failed() {
-            false if is_whole => return Ok(()),
+            false if is_durable => return Ok(()),
             false => Error::DiskFull,
             true => Error::LogFailed,
         };

@@ -56,7 +56,7 @@ pub fn restore_portions(
             fetch(at, index).map_err(OfflineError::Fetch)?;
             view(from[at].snapshot, index, window.cut)
         },
-        is_wanted: &|number, key| from[shards[number].0].slots.contains(&Slot::of(key)),
+        includes: &|number, key| from[shards[number].0].slots.contains(&Slot::of(key)),
     };
     source.fill(window, to, method)
 }

@@ -76,7 +76,7 @@ pub(super) struct PurgeMap {
     /// purged.
     steps: BTreeMap<Token, LogLocation>,
     /// The highest of these locations. Most records come after it.
-    latest: LogLocation,
+    location_max: LogLocation,
     /// Size of `steps` at which obsolete entries are pruned next.
     prune_at: usize,
 }
@@ -89,7 +89,7 @@ impl PurgeMap {
     /// Returns true if a record with this token at this location is purged.
     #[inline]
     pub(super) fn cover(&self, token: Token, location: LogLocation) -> bool {
-        location < self.latest && location < self.location_at(token)
+        location < self.location_max && location < self.location_at(token)
     }
 
     /// Returns the location before which the records of a token are purged.
@@ -100,7 +100,7 @@ impl PurgeMap {
 
     pub(super) fn add(&mut self, purge: &Purge) {
         let Purge { first, last, before } = *purge;
-        self.latest = self.latest.max(before);
+        self.location_max = self.location_max.max(before);
         if let Some(next) = last.next() {
             let after = self.location_at(next);
             self.steps.insert(next, after);

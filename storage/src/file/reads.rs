@@ -24,7 +24,7 @@ const KEY_READ_BYTES: usize = BLOCK_BYTES;
 struct ReadBytes {
     bytes: Rc<Buffer>,
     start: usize,
-    is_whole: bool,
+    is_entire: bool,
 }
 
 /// A record loaded into memory.
@@ -35,14 +35,14 @@ pub(super) struct Loaded {
     location: Location,
     segment: SegmentId,
     /// True if the entire record was read and its checksum is valid.
-    is_whole: bool,
-    user_count: u32,
+    is_entire: bool,
+    ticket_count: u32,
 }
 
 impl Loaded {
     /// Returns the record if it was read in full.
     pub(super) fn record(&self) -> Option<Record<'_>> {
-        let bytes = self.is_whole.then(|| &self.bytes[self.start..])?;
+        let bytes = self.is_entire.then(|| &self.bytes[self.start..])?;
         parse_record(self.segment, bytes)
     }
 
@@ -54,7 +54,7 @@ impl Loaded {
 /// An in-flight read.
 struct Reading {
     key_id: KeyId,
-    known: Indexed,
+    indexed: Indexed,
     ticket: Ticket,
     start: usize,
     needs_value: bool,
@@ -64,7 +64,7 @@ struct Reading {
 #[derive(Default)]
 struct Pending {
     /// Number of reads still in flight.
-    left: usize,
+    reads_in_flight: usize,
     error: Option<ReadError>,
     key_ids: Vec<KeyId>,
     purpose: Purpose,
@@ -151,54 +151,58 @@ impl Reads {
 }
 
 /// A record to read.
-pub(super) struct Wanted {
+pub(super) struct ReadRequest {
     pub(super) key_id: KeyId,
-    pub(super) known: Indexed,
+    pub(super) indexed: Indexed,
     pub(super) needs_value: bool,
 }
 
 impl<D: Disk> FileStorage<D> {
     /// Starts reading records.
-    pub(super) fn start_loading(&mut self, wanted: Vec<Wanted>, purpose: Purpose) -> Ticket {
+    pub(super) fn start_loading(&mut self, requests: Vec<ReadRequest>, purpose: Purpose) -> Ticket {
         let ticket = self.reads.ticket();
         self.reads.pending.insert(ticket, Pending { purpose, ..Pending::default() });
-        for Wanted { key_id, known, needs_value } in wanted {
-            if !self.load_staged(key_id, &known, ticket) {
-                self.start_read(key_id, known, needs_value, ticket);
+        for ReadRequest { key_id, indexed, needs_value } in requests {
+            if !self.load_staged(key_id, &indexed, ticket) {
+                self.start_read(key_id, indexed, needs_value, ticket);
             }
         }
-        self.settle(ticket);
+        self.finish_if_done(ticket);
         ticket
     }
 
     /// Loads a record from the WAL's write buffers. Returns false if it is not there.
-    fn load_staged(&mut self, key_id: KeyId, known: &Indexed, ticket: Ticket) -> bool {
-        let Some(staged) = self.log.staged(known.location) else { return false };
+    fn load_staged(&mut self, key_id: KeyId, indexed: &Indexed, ticket: Ticket) -> bool {
+        let Some(staged) = self.log.staged(indexed.location) else { return false };
         let mut bytes = Buffer::new();
-        let len = record_bytes_max(known.payload_bytes as usize).min(staged.len());
+        let len = record_bytes_max(indexed.payload_bytes as usize).min(staged.len());
         bytes.extend_from_slice(&staged[..len]);
         // The record was written in this run and is still in a write buffer.
         self.insert_loaded(
             key_id,
-            known.location,
-            ReadBytes { bytes: Rc::new(bytes), start: 0, is_whole: true },
+            indexed.location,
+            ReadBytes { bytes: Rc::new(bytes), start: 0, is_entire: true },
             ticket,
         );
         true
     }
 
-    fn start_read(&mut self, key_id: KeyId, known: Indexed, needs_value: bool, ticket: Ticket) {
-        let mut len = record_bytes_max(known.payload_bytes as usize);
+    fn start_read(&mut self, key_id: KeyId, indexed: Indexed, needs_value: bool, ticket: Ticket) {
+        let mut len = record_bytes_max(indexed.payload_bytes as usize);
         if !needs_value {
             len = len.min(KEY_READ_BYTES);
         }
-        let (offset, start, buffer) = extent(known.location, len);
-        let file = known.location.file;
+        let (offset, start, buffer) = extent(indexed.location, len);
+        let file = indexed.location.file;
         self.log.file_mut(file).reader_count += 1;
         let id = self.log.disk.start(Op::Read { file, offset, buffer });
         self.reads.count += 1;
-        self.reads.pending.get_mut(&ticket).expect("the ticket has not been released").left += 1;
-        self.reads.reading.insert(id, Reading { key_id, known, ticket, start, needs_value });
+        self.reads
+            .pending
+            .get_mut(&ticket)
+            .expect("the ticket has not been released")
+            .reads_in_flight += 1;
+        self.reads.reading.insert(id, Reading { key_id, indexed, ticket, start, needs_value });
     }
 
     /// Handles the completion of a read. Returns false if the operation is not a read for a ticket.
@@ -209,74 +213,74 @@ impl<D: Disk> FileStorage<D> {
         buffer: Option<Buffer>,
     ) -> bool {
         let Some(reading) = self.reads.reading.remove(&id) else { return false };
-        let Reading { key_id, known, ticket, start, needs_value } = reading;
-        let file = known.location.file;
+        let Reading { key_id, indexed, ticket, start, needs_value } = reading;
+        let file = indexed.location.file;
         self.log.file_mut(file).reader_count -= 1;
         let current = self.index.find(key_id);
-        let mut again = None;
+        let mut reread = None;
         let error = match (result, buffer) {
-            _ if current.is_none_or(|it| it.location != known.location) => {
+            _ if current.is_none_or(|it| it.location != indexed.location) => {
                 // The record was relocated or overwritten. Read it again if the key still exists.
-                again = current.filter(|it| !self.load_staged(key_id, it, ticket));
+                reread = current.filter(|it| !self.load_staged(key_id, it, ticket));
                 None
             }
             (Ok(()), Some(bytes)) => {
-                match self.verify(key_id, &known, &bytes[start..], needs_value) {
-                    Verdict::Good { is_whole } => {
+                match self.verify(key_id, &indexed, &bytes[start..], needs_value) {
+                    Verdict::Valid { is_entire } => {
                         self.insert_loaded(
                             key_id,
-                            known.location,
-                            ReadBytes { bytes: Rc::new(bytes), start, is_whole },
+                            indexed.location,
+                            ReadBytes { bytes: Rc::new(bytes), start, is_entire },
                             ticket,
                         );
                         None
                     }
-                    Verdict::Short => {
-                        again = Some(known);
+                    Verdict::Truncated => {
+                        reread = Some(indexed);
                         None
                     }
-                    Verdict::Bad => {
-                        let error = self.damaged(known.location);
-                        self.repair_from_cache(key_id, &known);
+                    Verdict::Corrupt => {
+                        let error = self.damaged(indexed.location);
+                        self.repair_from_cache(key_id, &indexed);
                         Some(error)
                     }
                 }
             }
-            (Err(error), _) => Some(self.unreadable(known.location, error)),
+            (Err(error), _) => Some(self.unreadable(indexed.location, error)),
             (Ok(()), None) => unreachable!("a completed read returns its buffer"),
         };
-        if let Some(known) = again {
-            self.start_read(key_id, known, true, ticket);
+        if let Some(indexed) = reread {
+            self.start_read(key_id, indexed, true, ticket);
         }
         let pending =
             self.reads.pending.get_mut(&ticket).expect("a read belongs to a pending ticket");
-        pending.left -= 1;
+        pending.reads_in_flight -= 1;
         if let Some(error) = error {
             pending.error.get_or_insert(error);
         }
-        self.settle(ticket);
+        self.finish_if_done(ticket);
         true
     }
 
     /// Verifies that `bytes` hold the record that the index points to.
-    fn verify(&self, key_id: KeyId, known: &Indexed, bytes: &[u8], needs_value: bool) -> Verdict {
-        let segment = self.log.file(known.location.file).id;
+    fn verify(&self, key_id: KeyId, indexed: &Indexed, bytes: &[u8], needs_value: bool) -> Verdict {
+        let segment = self.log.file(indexed.location.file).id;
         if let Some(record) = read_record(segment, bytes) {
             let key = record.mutation.key;
-            let is_meant = record.mutation.version == known.version
+            let is_match = record.mutation.version == indexed.version
                 && self.key_id(self.token_key.token(key), key) == key_id;
-            return if is_meant { Verdict::Good { is_whole: true } } else { Verdict::Bad };
+            return if is_match { Verdict::Valid { is_entire: true } } else { Verdict::Corrupt };
         }
-        let is_whole = bytes.len() >= record_bytes_max(known.payload_bytes as usize);
-        if needs_value || is_whole {
-            return Verdict::Bad;
+        let is_entire = bytes.len() >= record_bytes_max(indexed.payload_bytes as usize);
+        if needs_value || is_entire {
+            return Verdict::Corrupt;
         }
         // The key comes first in the record, and can be verified through its hashes.
         match read_key(bytes) {
             Some(key) if self.key_id(self.token_key.token(key), key) == key_id => {
-                Verdict::Good { is_whole: false }
+                Verdict::Valid { is_entire: false }
             }
-            _ => Verdict::Short,
+            _ => Verdict::Truncated,
         }
     }
 
@@ -308,24 +312,29 @@ impl<D: Disk> FileStorage<D> {
         &mut self,
         key_id: KeyId,
         location: Location,
-        ReadBytes { bytes, start, is_whole }: ReadBytes,
+        ReadBytes { bytes, start, is_entire }: ReadBytes,
         ticket: Ticket,
     ) {
         let segment = self.log.file(location.file).id;
-        let loaded = Loaded { bytes, start, location, segment, is_whole, user_count: 0 };
+        let loaded = Loaded { bytes, start, location, segment, is_entire, ticket_count: 0 };
         let entry = self.reads.loaded.entry(key_id).or_insert_with(|| loaded.clone());
-        let is_complete = entry.location == location && entry.is_whole;
+        let is_complete = entry.location == location && entry.is_entire;
         if !is_complete {
-            *entry = Loaded { user_count: entry.user_count, ..loaded };
+            *entry = Loaded { ticket_count: entry.ticket_count, ..loaded };
         }
-        entry.user_count += 1;
-        self.reads.pending.get_mut(&ticket).expect("the ticket has not been released").key_ids.push(key_id);
+        entry.ticket_count += 1;
+        self.reads
+            .pending
+            .get_mut(&ticket)
+            .expect("the ticket has not been released")
+            .key_ids
+            .push(key_id);
     }
 
     /// Makes a ticket ready if all its reads have completed.
-    fn settle(&mut self, ticket: Ticket) {
+    fn finish_if_done(&mut self, ticket: Ticket) {
         let pending = self.reads.pending.get_mut(&ticket).expect("a ticket lives until released");
-        if pending.left > 0 {
+        if pending.reads_in_flight > 0 {
             return;
         }
         let result = pending.error.take().map_or(Ok(()), Err);
@@ -337,22 +346,26 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Reads a record, blocking the caller.
-    pub(super) fn read_now(&mut self, key_id: KeyId, known: &Indexed) -> Result<Ticket, ReadError> {
+    pub(super) fn read_now(
+        &mut self,
+        key_id: KeyId,
+        indexed: &Indexed,
+    ) -> Result<Ticket, ReadError> {
         let ticket = self.reads.ticket();
         self.reads
             .pending
             .insert(ticket, Pending { purpose: Purpose::Client, ..Pending::default() });
-        if self.load_staged(key_id, known, ticket) {
+        if self.load_staged(key_id, indexed, ticket) {
             return Ok(ticket);
         }
-        let len = record_bytes_max(known.payload_bytes as usize);
-        let (offset, start, mut bytes) = extent(known.location, len);
+        let len = record_bytes_max(indexed.payload_bytes as usize);
+        let (offset, start, mut bytes) = extent(indexed.location, len);
         self.reads.count += 1;
-        let result = match self.log.disk.read_now(known.location.file, offset, &mut bytes) {
-            Err(error) => Err(self.unreadable(known.location, &error)),
-            Ok(()) => match self.verify(key_id, known, &bytes[start..], true) {
-                Verdict::Good { .. } => Ok(()),
-                Verdict::Short | Verdict::Bad => Err(self.damaged(known.location)),
+        let result = match self.log.disk.read_now(indexed.location.file, offset, &mut bytes) {
+            Err(error) => Err(self.unreadable(indexed.location, &error)),
+            Ok(()) => match self.verify(key_id, indexed, &bytes[start..], true) {
+                Verdict::Valid { .. } => Ok(()),
+                Verdict::Truncated | Verdict::Corrupt => Err(self.damaged(indexed.location)),
             },
         };
         if let Err(error) = result {
@@ -361,8 +374,8 @@ impl<D: Disk> FileStorage<D> {
         }
         self.insert_loaded(
             key_id,
-            known.location,
-            ReadBytes { bytes: Rc::new(bytes), start, is_whole: true },
+            indexed.location,
+            ReadBytes { bytes: Rc::new(bytes), start, is_entire: true },
             ticket,
         );
         Ok(ticket)
@@ -371,29 +384,29 @@ impl<D: Disk> FileStorage<D> {
     /// Drops the records loaded for a ticket.
     pub(super) fn release_loaded(&mut self, ticket: Ticket) {
         let Some(pending) = self.reads.pending.remove(&ticket) else { return };
-        assert_eq!(pending.left, 0, "a ticket must be ready before it is released");
+        assert_eq!(pending.reads_in_flight, 0, "a ticket must be ready before it is released");
         for key_id in pending.key_ids {
             let loaded = self.reads.loaded.get_mut(&key_id).expect("a held record is loaded");
-            loaded.user_count -= 1;
-            if loaded.user_count > 0 {
+            loaded.ticket_count -= 1;
+            if loaded.ticket_count > 0 {
                 continue;
             }
             let loaded = self.reads.loaded.remove(&key_id).expect("a held record is loaded");
             let is_current =
                 self.index.find(key_id).is_some_and(|it| it.location == loaded.location);
             if pending.purpose == Purpose::Client && is_current {
-                self.keep_loaded(&loaded);
+                self.cache_loaded(&loaded);
             }
         }
     }
 
     /// Offers a loaded record to the cache, unless it is a tombstone or has expired.
-    fn keep_loaded(&mut self, loaded: &Loaded) {
+    fn cache_loaded(&mut self, loaded: &Loaded) {
         let now: WallTime = self.now;
         if let Some(record) = loaded.record() {
             let mutation = record.mutation;
             if mutation.value.is_some() && mutation.expires_at.is_none_or(|at| at > now) {
-                self.cache.keep(self.token_key.token(mutation.key), &mutation, now);
+                self.cache.put_record(self.token_key.token(mutation.key), &mutation, now);
             }
         }
     }
@@ -407,12 +420,12 @@ impl<D: Disk> FileStorage<D> {
 /// The result of verifying the bytes read for a record.
 enum Verdict {
     /// The record, or at least its key, is valid.
-    Good {
-        is_whole: bool,
+    Valid {
+        is_entire: bool,
     },
     /// The key is longer than the bytes that were read.
-    Short,
-    Bad,
+    Truncated,
+    Corrupt,
 }
 
 /// Returns the blocks that cover `len` bytes at `location`: their file offset, the position of the

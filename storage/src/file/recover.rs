@@ -45,7 +45,7 @@ use crate::disk::{BLOCK_BYTES, Disk, FileId, Op};
 use crate::memory::MemoryStorage;
 
 /// Maximum records per bulk load. A batched record uses as much memory as an indexed one.
-const GATHERED_MAX: usize = 1 << 23;
+const BATCH_LEN_MAX: usize = 1 << 23;
 /// Progress is logged if a store has at least this many segments.
 const PROGRESS_FROM: usize = 16;
 
@@ -71,7 +71,7 @@ pub(super) const ONE_HEADER: &str = "one of the two headers of the segment";
 
 impl Damage {
     /// Returns true if records may have been lost without any other trace.
-    fn costs_records(&self) -> bool {
+    fn loses_records(&self) -> bool {
         ![CONTENTS, ONE_HEADER].contains(&self.what)
     }
 }
@@ -113,10 +113,10 @@ impl<D: Disk> FileStorage<D> {
         options: &Options,
         now: WallTime,
     ) -> Result<(Self, Recovered), OpenFailure> {
-        let whole = Extent { cut: Timestamp(u64::MAX), is_offline: false };
-        let (mut store, recovered) = Self::view(disk, setup, options, whole)?;
+        let all = Extent { cut: Timestamp(u64::MAX), is_offline: false };
+        let (mut store, recovered) = Self::view(disk, setup, options, all)?;
         store.now = now;
-        store.begin()?;
+        store.start_run()?;
         Ok((store, recovered))
     }
 
@@ -190,8 +190,8 @@ impl<D: Disk> FileStorage<D> {
             None => Recovery::new(&mut store, recovered, extent).run(found)?,
         };
         store.damaged_count = recovered.damages.len() as u64;
-        let costly = recovered.damages.iter().filter(|damage| damage.costs_records());
-        store.lost_count = costly.count() as u64;
+        let lossy = recovered.damages.iter().filter(|damage| damage.loses_records());
+        store.lost_count = lossy.count() as u64;
         store.set_memory_limit(options.memory_bytes_max, options.eviction);
         Ok((store, recovered))
     }
@@ -218,7 +218,7 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Starts the first segment of this run.
-    fn begin(&mut self) -> Result<(), OpenFailure> {
+    fn start_run(&mut self) -> Result<(), OpenFailure> {
         for number in 0..self.log.files.len() {
             let file = FileId(u32::try_from(number).expect("fewer files than 2^32"));
             let is_unfinished = self.log.files[number]
@@ -257,7 +257,7 @@ struct Recovery<'a, D> {
     /// The first segment of each run, with the location at which the preceding WAL ends.
     ends: Vec<(SegmentId, (SegmentId, u32))>,
     /// Records that are not in the index yet.
-    gathered: LoadBatch,
+    batch: LoadBatch,
 }
 
 impl<'a, D: Disk> Recovery<'a, D> {
@@ -268,7 +268,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             cleared: Version::ZERO,
             extent,
             ends: Vec::new(),
-            gathered: LoadBatch::with_capacity(0),
+            batch: LoadBatch::with_capacity(0),
         }
     }
 
@@ -283,7 +283,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             *claim = (*claim).max(*offset);
         }
         let counts = found.iter().filter_map(|it| Some(it.trailer.as_ref()?.count as usize));
-        self.gathered = LoadBatch::with_capacity(counts.sum::<usize>().min(GATHERED_MAX));
+        self.batch = LoadBatch::with_capacity(counts.sum::<usize>().min(BATCH_LEN_MAX));
         let mut scanned = self.classify_scanned(&found, scans, &claims);
         self.store.load_purges(found.iter().filter(|it| !scanned.contains_key(&it.id)))?;
         let sealed = found.iter().filter(|found| !scanned.contains_key(&found.id));
@@ -298,7 +298,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             }
             self.log_progress(done);
         }
-        self.merge_gathered();
+        self.merge_batch();
         self.finish();
         Ok(self.recovered)
     }
@@ -321,12 +321,12 @@ impl<'a, D: Disk> Recovery<'a, D> {
     ) -> Result<BTreeMap<SegmentId, Scan>, OpenFailure> {
         let mut scans = BTreeMap::new();
         for found in found.iter().filter(|found| found.trailer.is_none()) {
-            scans.insert(found.id, self.scan_whole(found)?);
+            scans.insert(found.id, self.scan_file(found)?);
         }
         Ok(scans)
     }
 
-    fn scan_whole(&mut self, found: &SurveyedSegment) -> Result<Scan, OpenFailure> {
+    fn scan_file(&mut self, found: &SurveyedSegment) -> Result<Scan, OpenFailure> {
         let bytes = read(&mut self.store.log.disk, found.file, 0, found.bytes)?;
         let scanned = scan(found.id, &bytes, &self.store.token_key);
         if scanned.end > DATA_START {
@@ -349,7 +349,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             let (file, offset, len) = contents_range(found);
             let bytes = read(&mut self.store.log.disk, file, offset, len)?;
             if read_contents(found.id, &bytes).is_none() {
-                scans.insert(found.id, self.scan_whole(found)?);
+                scans.insert(found.id, self.scan_file(found)?);
             } else {
                 self.sync(found.file)?;
             }
@@ -385,7 +385,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
             match contents.and_then(|bytes| read_contents(found.id, bytes)) {
                 Some(entries) if self.extent.is_offline => {
                     let entries: Vec<Entry> = entries.collect();
-                    if self.are_tokens_present(found, &entries)? {
+                    if self.are_tokens_current(found, &entries)? {
                         self.gather(found, entries.into_iter());
                         return Ok(());
                     }
@@ -404,7 +404,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
 
     /// Returns true if the last token in a table of contents matches the store's token key. After a
     /// node joins a cluster, its first segment and early snapshots still name the old key.
-    fn are_tokens_present(
+    fn are_tokens_current(
         &mut self,
         found: &SurveyedSegment,
         entries: &[Entry],
@@ -476,8 +476,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         is_cut: &mut bool,
     ) -> Option<Vec<Entry>> {
         let is_claimed = claims.contains_key(&found.id);
-        let is_whole = scan.holes.is_empty() && !scan.has_damaged_tail;
-        if scan.end == DATA_START && is_whole && !is_claimed {
+        let is_intact = scan.holes.is_empty() && !scan.has_damaged_tail;
+        if scan.end == DATA_START && is_intact && !is_claimed {
             // The segment has no commits.
             self.store.log.set_free(found.file);
             self.recovered.segment_count -= 1;
@@ -497,16 +497,16 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let mut count = 0;
         for entry in entries {
             count += 1;
-            if let Some((key_id, known)) = self.replay_entry(found.file, found.id, &entry) {
-                self.gathered.add(key_id, &known);
+            if let Some((key_id, indexed)) = self.replay_entry(found.file, found.id, &entry) {
+                self.batch.add(key_id, &indexed);
             }
         }
-        if self.gathered.len() >= GATHERED_MAX {
-            self.merge_gathered();
+        if self.batch.len() >= BATCH_LEN_MAX {
+            self.merge_batch();
         }
         self.recovered.record_count += count;
         if count > 0 {
-            if found.is_half {
+            if found.has_blank_copy {
                 let file = self.store.log.disk.name(found.file);
                 let damage = header_damage(file, Some(found.id), BLOCK_BYTES);
                 self.recovered.damages.push(damage);
@@ -537,11 +537,11 @@ impl<'a, D: Disk> Recovery<'a, D> {
         is_cut: &mut bool,
     ) -> Vec<Entry> {
         let claimed = claims.get(&found.id).map_or(0, |offset| *offset as usize);
-        let is_passed = claims.keys().next_back().is_some_and(|last| *last > found.id);
+        let is_overtaken = claims.keys().next_back().is_some_and(|last| *last > found.id);
         let known_end = self.known_end(found.id);
         let was_durable = |hole: &Hole| match known_end {
             Some(end) => hole.offset < end,
-            None => hole.offset < claimed || (is_passed && hole.is_followed),
+            None => hole.offset < claimed || (is_overtaken && hole.is_followed),
         };
         // A truncation discards the rest of the run.
         let mut end = match known_end {
@@ -577,8 +577,8 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
         let file = self.store.log.file_mut(found.file);
         file.data_end = u32::try_from(end).expect("a segment has at most 64 MiB");
-        let kept = scan.entries.into_iter().filter(|(commit_at, _)| *commit_at < end);
-        kept.map(|(_, entry)| entry).collect()
+        let valid = scan.entries.into_iter().filter(|(commit_at, _)| *commit_at < end);
+        valid.map(|(_, entry)| entry).collect()
     }
 
     /// Applies an entry's side effects, and returns its record if it may be its key's newest.
@@ -606,9 +606,9 @@ impl<'a, D: Disk> Recovery<'a, D> {
             }
         }
         if entry.kind.covers() {
-            let own = store.log.file_mut(file);
-            own.tombstone_bytes += record_bytes(entry.payload_bytes as usize) as u64;
-            own.tombstone_origin = own.tombstone_origin.max(entry.origin);
+            let holder = store.log.file_mut(file);
+            holder.tombstone_bytes += record_bytes(entry.payload_bytes as usize) as u64;
+            holder.tombstone_origin = holder.tombstone_origin.max(entry.origin);
         }
         if entry.kind == Kind::Clear {
             self.cleared = self.cleared.max(entry.version);
@@ -621,26 +621,26 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
         let position = store.range.position(entry.token);
         let key_id = KeyId { position, fingerprint: entry.fingerprint };
-        let known = Indexed {
+        let indexed = Indexed {
             location: Location { file, offset: entry.offset },
             version: entry.version,
             expires_at: entry.expires_at,
             payload_bytes: entry.payload_bytes,
             is_tombstone: matches!(entry.kind, Kind::Tombstone | Kind::Ended),
         };
-        Some((key_id, known))
+        Some((key_id, indexed))
     }
 
     /// Merges the batched records into the index, keeping the newest record of each key.
-    fn merge_gathered(&mut self) {
+    fn merge_batch(&mut self) {
         let store = &mut *self.store;
-        let mut index = std::mem::replace(&mut store.index, Index::without_parts());
-        index.merge(&mut self.gathered, &mut |merged| match merged {
-            MergeEvent::Added(known) => store.mark_live(known),
-            MergeEvent::Outdated(known) => store.mark_dead(known),
+        let mut index = std::mem::replace(&mut store.index, Index::without_partitions());
+        index.merge(&mut self.batch, &mut |merged| match merged {
+            MergeEvent::Added(indexed) => store.mark_live(indexed),
+            MergeEvent::Outdated(indexed) => store.mark_dead(indexed),
         });
         store.index = index;
-        assert_eq!(self.gathered.len(), 0, "the merge drains the batch");
+        assert_eq!(self.batch.len(), 0, "the merge drains the batch");
     }
 
     fn finish(&mut self) {
@@ -648,24 +648,24 @@ impl<'a, D: Disk> Recovery<'a, D> {
         if self.cleared > Version::ZERO {
             store.index.clear(self.cleared);
             let mut live = Vec::new();
-            store.index.walk(0, u64::MAX, usize::MAX, &mut |_, known| live.push(known));
+            store.index.walk(0, u64::MAX, usize::MAX, &mut |_, indexed| live.push(indexed));
             store.log.files.iter_mut().flatten().for_each(|file| file.live_bytes = 0);
-            live.iter().for_each(|known| store.count_live(known));
+            live.iter().for_each(|indexed| store.count_live(indexed));
         }
         if store.tombstones == Tombstones::Drop {
             let mut tombstones = Vec::new();
-            store.index.walk(0, u64::MAX, usize::MAX, &mut |key_id, known| {
-                if known.is_tombstone {
-                    tombstones.push((key_id, known));
+            store.index.walk(0, u64::MAX, usize::MAX, &mut |key_id, indexed| {
+                if indexed.is_tombstone {
+                    tombstones.push((key_id, indexed));
                 }
             });
-            for (key_id, known) in tombstones {
+            for (key_id, indexed) in tombstones {
                 store.index.remove(key_id);
-                store.mark_dead(&known);
-                let bytes = record_bytes(known.payload_bytes as usize) as u64;
-                let file = store.log.file_mut(known.location.file);
+                store.mark_dead(&indexed);
+                let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
+                let file = store.log.file_mut(indexed.location.file);
                 file.tombstone_bytes += bytes;
-                if known.expires_at.is_some() {
+                if indexed.expires_at.is_some() {
                     // An expired record has no origin, so use the segment that holds it.
                     file.tombstone_origin = file.tombstone_origin.max(file.id);
                 }

@@ -78,12 +78,12 @@ pub(super) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Sc
         scan.claims.push(header.durable);
         scan.version_max = scan.version_max.max(header.version_max);
         scan.sealed_before = scan.sealed_before.max(header.sealed_before);
-        let at_of_commit = at;
+        let commit_start = at;
         let end = at + header.bytes as usize;
         scan_commit(segment, &bytes[..end], at, token_key, &mut scan);
         at = end.next_multiple_of(BLOCK_BYTES);
         scan.end = at;
-        last_commit_at = at_of_commit;
+        last_commit_at = commit_start;
     }
     let next_index = last_index.map_or(0, |last| last + 1);
     let tail = bytes.get(scan.end..).unwrap_or_default();

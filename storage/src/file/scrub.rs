@@ -28,7 +28,7 @@ use gridkv_cluster::{Instant, mutation};
 use super::format::{COMMIT_HEADER_BYTES, CommitHeader, DATA_START, SegmentId, read_record};
 use super::index::{Indexed, KeyId};
 use super::log::{File, State};
-use super::reads::{Purpose, Wanted};
+use super::reads::{Purpose, ReadRequest};
 use super::{FileStorage, SCAN_LOADS_MAX};
 use crate::backend::{Records as _, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, OpId};
@@ -56,11 +56,11 @@ pub(super) struct Scrub {
 struct Work {
     file: FileId,
     id: SegmentId,
-    next: Next,
+    next: NextStep,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Next {
+enum NextStep {
     /// Read `bytes` bytes of commits, starting at `offset`.
     Commits { offset: usize, bytes: usize },
     /// The file is corrupt. Check its records one by one in index order, starting at position
@@ -79,10 +79,10 @@ enum Reading {
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     /// This many bytes consist of complete, valid commits.
-    Good(usize),
+    Intact(usize),
     /// The first commit has this many bytes and is longer than the chunk.
-    Longer(usize),
-    Bad,
+    Incomplete(usize),
+    Corrupt,
 }
 
 impl Scrub {
@@ -125,31 +125,30 @@ impl<D: Disk> FileStorage<D> {
             return;
         }
         let work = self.scrub.work.take().or_else(|| self.next_file());
-        let Some(Work { file, id, next }) = work else { return self.scrub_later() };
+        let Some(Work { file, id, next }) = work else { return self.postpone_scrub() };
         // The file may have been freed and recycled.
-        let found =
-            self.log.files[file.0 as usize].filter(|it| it.id == id && is_worth_reading(it));
+        let found = self.log.files[file.0 as usize].filter(|it| it.id == id && should_scrub(it));
         let Some(found) = found else { return };
         match (found.state, next) {
-            (State::Damaged, Next::Commits { .. }) => self.check_records(file, id, 0),
-            (_, Next::Records { from }) => self.check_records(file, id, from),
-            (_, Next::Commits { offset, bytes }) => {
-                let left = self.log.written_end(file).saturating_sub(offset);
-                if left > 0 {
-                    let buffer = crate::disk::zeroed(bytes.min(left));
+            (State::Damaged, NextStep::Commits { .. }) => self.check_records(file, id, 0),
+            (_, NextStep::Records { from }) => self.check_records(file, id, from),
+            (_, NextStep::Commits { offset, bytes }) => {
+                let remaining = self.log.written_end(file).saturating_sub(offset);
+                if remaining > 0 {
+                    let buffer = crate::disk::zeroed(bytes.min(remaining));
                     let op = Op::Read { file, offset: offset as u64, buffer };
                     self.log.file_mut(file).reader_count += 1;
                     self.scrub.reading = Some(Reading::Commits(self.log.disk.start(op)));
                     self.scrub.work = Some(Work { file, id, next });
                 } else if offset == DATA_START {
-                    self.scrub_later();
+                    self.postpone_scrub();
                 }
             }
         }
     }
 
     /// Schedules the next check when nothing is available to read.
-    fn scrub_later(&mut self) {
+    fn postpone_scrub(&mut self) {
         self.scrub.next_at = self.log.now() + self.scrub.interval / IDLE_CHECKS_PER_INTERVAL;
     }
 
@@ -159,11 +158,11 @@ impl<D: Disk> FileStorage<D> {
         let random = || self.rng.usize(..count.max(1));
         let first = self.scrub.last.map_or_else(random, |last| last.0 as usize + 1);
         let mut numbers = (0..count).map(|step| (first + step) % count);
-        let number = numbers
-            .find(|number| self.log.files[*number].as_ref().is_some_and(is_worth_reading))?;
+        let number =
+            numbers.find(|number| self.log.files[*number].as_ref().is_some_and(should_scrub))?;
         let file = FileId(u32::try_from(number).expect("fewer files than 2^32"));
         self.scrub.last = Some(file);
-        let next = Next::Commits { offset: DATA_START, bytes: CHUNK_BYTES };
+        let next = NextStep::Commits { offset: DATA_START, bytes: CHUNK_BYTES };
         Some(Work { file, id: self.log.file(file).id, next })
     }
 
@@ -171,35 +170,35 @@ impl<D: Disk> FileStorage<D> {
     pub(super) fn complete_scrub(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
         self.scrub.reading = None;
         let work = self.scrub.work.take().expect("a scrub read is in flight");
-        let Work { file, id, next: Next::Commits { offset, .. } } = work else {
+        let Work { file, id, next: NextStep::Commits { offset, .. } } = work else {
             unreachable!("records are read for a ticket")
         };
         self.log.file_mut(file).reader_count -= 1;
-        let left = self.log.written_end(file) - offset;
+        let remaining = self.log.written_end(file) - offset;
         let bytes = buffer.filter(|_| result.is_ok()).unwrap_or_default();
-        let verdict = if bytes.is_empty() { Verdict::Bad } else { verify(id, &bytes) };
+        let verdict = if bytes.is_empty() { Verdict::Corrupt } else { verify(id, &bytes) };
         let read_bytes = bytes.len().max(BLOCK_BYTES);
         let next = match verdict {
-            Verdict::Good(bytes) => {
+            Verdict::Intact(bytes) => {
                 self.scrub.verified_bytes += bytes as u64;
-                Next::Commits { offset: offset + bytes, bytes: CHUNK_BYTES }
+                NextStep::Commits { offset: offset + bytes, bytes: CHUNK_BYTES }
             }
-            Verdict::Longer(bytes) if bytes <= left => Next::Commits { offset, bytes },
-            Verdict::Longer(_) | Verdict::Bad => {
+            Verdict::Incomplete(bytes) if bytes <= remaining => NextStep::Commits { offset, bytes },
+            Verdict::Incomplete(_) | Verdict::Corrupt => {
                 // A file that is still being written keeps its state.
                 if self.log.file(file).state == State::Sealed {
                     self.quarantine(file, offset, "a commit is damaged");
                 }
-                Next::Records { from: 0 }
+                NextStep::Records { from: 0 }
             }
         };
-        self.scrub.next_at = self.log.now() + self.time_for(read_bytes);
+        self.scrub.next_at = self.log.now() + self.scrub_time_for(read_bytes);
         self.scrub.work = Some(Work { next, ..work });
     }
 
     /// Returns the share of the scrub interval that corresponds to `bytes` bytes.
-    fn time_for(&self, bytes: usize) -> Duration {
-        let files = self.log.files.iter().flatten().filter(|file| is_worth_reading(file));
+    fn scrub_time_for(&self, bytes: usize) -> Duration {
+        let files = self.log.files.iter().flatten().filter(|file| should_scrub(file));
         let total: u64 = files.map(|file| u64::from(file.data_end)).sum();
         self.scrub.interval.mul_f64((bytes as f64 / total.max(1) as f64).min(1.0))
     }
@@ -207,12 +206,12 @@ impl<D: Disk> FileStorage<D> {
     /// Reads the next batch of indexed records in a corrupt file, to find out which are lost.
     fn check_records(&mut self, file: FileId, id: SegmentId, from: u64) {
         let mut found = Vec::new();
-        let next = self.index.walk(from, u64::MAX, SCAN_LOADS_MAX, &mut |key_id, known| {
-            if known.location.file == file {
-                found.push(Wanted { key_id, known, needs_value: true });
+        let next = self.index.walk(from, u64::MAX, SCAN_LOADS_MAX, &mut |key_id, indexed| {
+            if indexed.location.file == file {
+                found.push(ReadRequest { key_id, indexed, needs_value: true });
             }
         });
-        self.scrub.work = next.map(|from| Work { file, id, next: Next::Records { from } });
+        self.scrub.work = next.map(|from| Work { file, id, next: NextStep::Records { from } });
         if !found.is_empty() {
             let ticket = self.start_loading(found, Purpose::Scrub);
             let is_reading = self.reads.is_pending(ticket);
@@ -221,14 +220,14 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Rewrites a record that is corrupt on disk, if the cache holds it.
-    pub(super) fn repair_from_cache(&mut self, key_id: KeyId, known: &Indexed) {
+    pub(super) fn repair_from_cache(&mut self, key_id: KeyId, indexed: &Indexed) {
         let token = self.range.token_at(key_id.position);
         let key = token.and_then(|token| Some((token, self.cache.key_of_token(token)?.to_vec())));
         let Some((token, key)) = key.filter(|(token, key)| self.key_id(*token, key) == key_id)
         else {
             return;
         };
-        let record = self.cache.kept(token, &key).filter(|it| it.version == known.version);
+        let record = self.cache.find_record(token, &key).filter(|it| it.version == indexed.version);
         let Some(archive) = record.map(|it| mutation::encode(&it.mutation(&key))) else { return };
         let mutation = mutation::access(&archive).expect("a local archive is valid");
         // If the WAL has no space, the next pass retries.
@@ -238,7 +237,7 @@ impl<D: Disk> FileStorage<D> {
 }
 
 /// Returns true if a file may hold live records and is not about to be freed.
-const fn is_worth_reading(file: &File) -> bool {
+const fn should_scrub(file: &File) -> bool {
     matches!(file.state, State::Active | State::Closing | State::Sealed | State::Damaged)
 }
 
@@ -246,20 +245,22 @@ const fn is_worth_reading(file: &File) -> bool {
 fn verify(segment: SegmentId, chunk: &[u8]) -> Verdict {
     let mut at = 0;
     while at < chunk.len() {
-        let Some(header) = CommitHeader::read(segment, &chunk[at..]) else { return Verdict::Bad };
+        let Some(header) = CommitHeader::read(segment, &chunk[at..]) else {
+            return Verdict::Corrupt;
+        };
         let end = at + header.bytes as usize;
         let next = end.next_multiple_of(BLOCK_BYTES);
         if next > chunk.len() {
-            return if at > 0 { Verdict::Good(at) } else { Verdict::Longer(next) };
+            return if at > 0 { Verdict::Intact(at) } else { Verdict::Incomplete(next) };
         }
         let mut record_at = at + COMMIT_HEADER_BYTES;
         while record_at < end {
             let Some(record) = read_record(segment, &chunk[record_at..end]) else {
-                return Verdict::Bad;
+                return Verdict::Corrupt;
             };
             record_at += record.bytes;
         }
         at = next;
     }
-    Verdict::Good(at)
+    Verdict::Intact(at)
 }

@@ -12,15 +12,15 @@ use super::survey::read;
 use crate::disk::{BLOCK_BYTES, Disk, FileId, Op, is_out_of_space, zeroed};
 
 /// Zeros are written in chunks of this size.
-const ZEROS_BYTES: usize = 1 << 20;
+const ZERO_CHUNK_BYTES: usize = 1 << 20;
 
 impl<D: Disk> FileStorage<D> {
-    /// Drives the WAL, blocking the caller, until `is_over` returns true.
+    /// Drives the WAL, blocking the caller, until `is_done` returns true.
     pub(super) fn run_until(
         &mut self,
-        is_over: impl Fn(&Log<D>) -> bool,
+        is_done: impl Fn(&Log<D>) -> bool,
     ) -> Result<(), OpenFailure> {
-        while !is_over(&self.log) {
+        while !is_done(&self.log) {
             self.log.turn(self.log.now());
             self.log.disk.wait().map_err(OpenFailure::Begin)?;
             self.reap();
@@ -56,12 +56,12 @@ impl<D: Disk> FileStorage<D> {
             // The segment is corrupt. Reads of the corrupt part will report it.
             return Ok(());
         }
-        match self.blank(file, data_end, file_bytes) {
+        match self.zero_tail(file, data_end, file_bytes) {
             Err(OpenFailure::Begin(error)) if is_out_of_space(&error) => {
                 self.log.on_out_of_space(&error);
                 return Ok(());
             }
-            blanked => blanked?,
+            result => result?,
         }
         tracing::warn!(
             directory = %self.directory, file = self.log.disk.name(file),
@@ -74,12 +74,17 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Overwrites a file with zeros from offset `from` to its end.
-    fn blank(&mut self, file: FileId, from: usize, file_bytes: usize) -> Result<(), OpenFailure> {
+    fn zero_tail(
+        &mut self,
+        file: FileId,
+        from: usize,
+        file_bytes: usize,
+    ) -> Result<(), OpenFailure> {
         // Overwrite the trailer first, which marks the segment as not sealed.
         let trailer_at = file_bytes - BLOCK_BYTES;
         self.write_zeros(file, trailer_at, BLOCK_BYTES)?;
-        for offset in (from..trailer_at).step_by(ZEROS_BYTES) {
-            self.write_zeros(file, offset, ZEROS_BYTES.min(trailer_at - offset))?;
+        for offset in (from..trailer_at).step_by(ZERO_CHUNK_BYTES) {
+            self.write_zeros(file, offset, ZERO_CHUNK_BYTES.min(trailer_at - offset))?;
         }
         Ok(())
     }

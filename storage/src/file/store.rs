@@ -9,7 +9,7 @@ use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 use super::format::{Kind, contents_bytes, record_bytes, record_bytes_max};
 use super::index::{Indexed, KeyId};
 use super::log::{Append, Priority, Refusal, State};
-use super::reads::{Purpose, Wanted};
+use super::reads::{Purpose, ReadRequest};
 use super::scan_reads::Content;
 use super::{Counters, FileStorage, SCAN_LOADS_MAX, is_past};
 use crate::backend::{
@@ -20,18 +20,18 @@ use crate::disk::{BLOCK_BYTES, Disk, FileId};
 use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
 
 /// The expiry sweep frees one partition of a cleared index per this many slots of its budget.
-const SLOTS_PER_FREED_PART: usize = 256;
+const SLOTS_PER_FREED_PARTITION: usize = 256;
 /// Maximum bytes of records loaded for one ticket. A single record may exceed it.
 const LOADED_BYTES_MAX: usize = 64 << 20;
 /// Maximum number of randomly sampled keys remembered while their records are read.
-const DRAWS_KEPT_MAX: usize = 255;
+const PENDING_SAMPLES_MAX: usize = 255;
 
 impl<D: Disk> FileStorage<D> {
     /// Rejects a mutation whose key or value is too long, or that does not fit into a segment.
     fn check_size(&self, mutation: &Mutation<'_>) -> Result<(), Error> {
         let (key_bytes, value_bytes) = (mutation.key.len(), mutation.value.map_or(0, <[u8]>::len));
         let is_large = key_bytes > KEY_LEN_MAX || value_bytes > VALUE_LEN_MAX;
-        if is_large || !self.log.may_hold(record_bytes_max(key_bytes + value_bytes)) {
+        if is_large || !self.log.fits_segment(record_bytes_max(key_bytes + value_bytes)) {
             return Err(Error::TooLarge { key_bytes, value_bytes });
         }
         Ok(())
@@ -42,8 +42,8 @@ impl<D: Disk> FileStorage<D> {
     fn may_exceed_limit(&self, mutation: &Mutation<'_>, reserve: Option<Reserve>) -> bool {
         let Some(max_bytes) = self.memory_bytes_max else { return true };
         let Some(reserve) = reserve else {
-            let is_kept = self.tombstones == Tombstones::Keep;
-            let fits = !is_kept || self.index.bytes() < Reserve::limit(max_bytes);
+            let keeps_tombstones = self.tombstones == Tombstones::Keep;
+            let fits = !keeps_tombstones || self.index.bytes() < Reserve::limit(max_bytes);
             return mutation.value.is_none() && fits;
         };
         let totals = self.index.totals();
@@ -62,33 +62,33 @@ impl<D: Disk> FileStorage<D> {
         self.now = now;
         self.check_size(mutation)?;
         let key_id = self.key_id(token, mutation.key);
-        let mut known = self.index.find(key_id);
+        let mut indexed = self.index.find(key_id);
         if self.tombstones == Tombstones::Drop
-            && known.is_some_and(|known| is_past(known.expires_at, now))
+            && indexed.is_some_and(|indexed| is_past(indexed.expires_at, now))
         {
             self.cache.forget(token, mutation.key);
             self.expire(key_id);
-            known = self.index.find(key_id);
+            indexed = self.index.find(key_id);
         }
-        let newest = known.map_or(self.floor, |known| known.version);
+        let newest = indexed.map_or(self.floor, |indexed| indexed.version);
         // A corrupt record is accepted again with the same version.
-        let is_lost =
-            || known.is_some_and(|known| self.damaged_locations.contains(&known.location));
-        if mutation.version < newest || (mutation.version == newest && !is_lost()) {
+        let is_corrupt =
+            || indexed.is_some_and(|indexed| self.damaged_locations.contains(&indexed.location));
+        if mutation.version < newest || (mutation.version == newest && !is_corrupt()) {
             return Ok(Applied::Superseded);
         }
-        if known.is_none() && !self.may_exceed_limit(mutation, reserve) {
+        if indexed.is_none() && !self.may_exceed_limit(mutation, reserve) {
             self.reserve_memory(&[key_id], now)?;
         }
         let priority = if reserve.is_some() { Priority::Repair } else { Priority::Ordinary };
-        let before = self.apply_won(key_id, mutation, token, now, priority)?;
+        let previous = self.apply_newer(key_id, mutation, token, now, priority)?;
         if let Some(max_bytes) = self.memory_bytes_max
             && self.memory_bytes() > max_bytes
         {
             self.reclaim_memory(0, now);
         }
         let is_live = |it: Indexed| !it.is_tombstone && !is_past(it.expires_at, now);
-        Ok(Applied::Won { replaced: before.is_some_and(is_live) })
+        Ok(Applied::Won { replaced: previous.is_some_and(is_live) })
     }
 }
 
@@ -101,11 +101,11 @@ impl<D: Disk> Records for FileStorage<D> {
             return Lookup::Found(self.cache.record_at(location));
         }
         let key_id = self.key_id(token, key);
-        let Some(known) = self.index.find(key_id).filter(|known| !known.is_tombstone) else {
+        let Some(indexed) = self.index.find(key_id).filter(|indexed| !indexed.is_tombstone) else {
             self.counters.miss_count += 1;
             return Lookup::Absent;
         };
-        if is_past(known.expires_at, now) {
+        if is_past(indexed.expires_at, now) {
             self.counters.miss_count += 1;
             self.cache.forget(token, key);
             if self.tombstones == Tombstones::Drop {
@@ -113,14 +113,14 @@ impl<D: Disk> Records for FileStorage<D> {
             }
             return Lookup::Absent;
         }
-        let found = self.in_memory(key_id, key, &known);
+        let found = self.in_memory(key_id, key, &indexed);
         match found {
             Lookup::Found(_) => self.counters.hit_count += 1,
             Lookup::Absent => self.counters.miss_count += 1,
             // The lookup is counted when it is retried after the read.
             Lookup::OnDisk | Lookup::Unknown => {}
         }
-        self.in_memory(key_id, key, &known)
+        self.in_memory(key_id, key, &indexed)
     }
 
     fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
@@ -130,13 +130,13 @@ impl<D: Disk> Records for FileStorage<D> {
         }
         let key_id = self.key_id(token, key);
         match self.find_live(key_id, now) {
-            Some(known) => self.in_memory(key_id, key, &known),
+            Some(indexed) => self.in_memory(key_id, key, &indexed),
             None => Lookup::Absent,
         }
     }
 
     fn expiry_on_disk(&self, token: Token, key: &[u8]) -> Option<Option<WallTime>> {
-        self.index.find(self.key_id(token, key)).map(|known| known.expires_at)
+        self.index.find(self.key_id(token, key)).map(|indexed| indexed.expires_at)
     }
 
     fn apply(
@@ -171,15 +171,15 @@ impl<D: Disk> Records for FileStorage<D> {
             }
         }
         self.reserve_memory(&new, now)?;
-        if !self.log.may_hold(bytes + contents_bytes(mutations.len())) {
+        if !self.log.fits_segment(bytes + contents_bytes(mutations.len())) {
             return Err(Error::TooLarge { key_bytes: 0, value_bytes: bytes });
         }
         let admitted = self.log.admit_all(bytes, mutations.len(), priority);
-        admitted.map_err(|refusal| self.refused(refusal, priority))
+        admitted.map_err(|refusal| self.rejection_error(refusal, priority))
     }
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
-        let bound = self.memory_bytes_max.take();
+        let saved_limit = self.memory_bytes_max.take();
         self.log.set_in_batch(true);
         for (token, mutation) in mutations {
             let applied = self.apply(*token, mutation, now);
@@ -189,7 +189,7 @@ impl<D: Disk> Records for FileStorage<D> {
             );
         }
         self.log.set_in_batch(false);
-        self.memory_bytes_max = bound;
+        self.memory_bytes_max = saved_limit;
     }
 
     fn prefetch(&self, tokens: &[Token]) {
@@ -198,23 +198,23 @@ impl<D: Disk> Records for FileStorage<D> {
     }
 
     fn load_all(&mut self, keys: &[(Token, &[u8])]) -> Ticket {
-        let (mut wanted, mut bytes) = (Vec::new(), 0);
+        let (mut requests, mut bytes) = (Vec::new(), 0);
         for (token, key) in keys {
             let key_id = self.key_id(*token, key);
-            let Some(known) = self.index.find(key_id) else { continue };
-            bytes += (known.payload_bytes as usize).max(BLOCK_BYTES);
-            if bytes > LOADED_BYTES_MAX && !wanted.is_empty() {
+            let Some(indexed) = self.index.find(key_id) else { continue };
+            bytes += (indexed.payload_bytes as usize).max(BLOCK_BYTES);
+            if bytes > LOADED_BYTES_MAX && !requests.is_empty() {
                 break;
             }
-            wanted.push(Wanted { key_id, known, needs_value: true });
+            requests.push(ReadRequest { key_id, indexed, needs_value: true });
         }
-        self.start_loading(wanted, Purpose::Client)
+        self.start_loading(requests, Purpose::Client)
     }
 
     fn load_now(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
         let key_id = self.key_id(token, key);
         match self.index.find(key_id) {
-            Some(known) => self.read_now(key_id, &known),
+            Some(indexed) => self.read_now(key_id, &indexed),
             None => Ok(self.reads.ticket()),
         }
     }
@@ -274,10 +274,10 @@ impl<D: Disk> Log for FileStorage<D> {
         if self.log.durable() == self.log.appended() {
             return None;
         }
-        let known = self.index.find(self.key_id(token, key));
-        known.map_or_else(
+        let indexed = self.index.find(self.key_id(token, key));
+        indexed.map_or_else(
             || (self.dropped_at > self.log.durable()).then_some(self.dropped_at),
-            |known| self.log.unsettled(known.location),
+            |indexed| self.log.unsettled(indexed.location),
         )
     }
 
@@ -317,18 +317,18 @@ impl<D: Disk> Log for FileStorage<D> {
             // then.
             self.append_promise(self.log.promised)?;
         }
-        self.log.force_roll().map_err(|refusal| self.refused(refusal, Priority::Ordinary))
+        self.log.force_roll().map_err(|refusal| self.rejection_error(refusal, Priority::Ordinary))
     }
 
     fn record_files(&self) -> Option<Vec<String>> {
         let numbered = self.log.files.iter().enumerate();
         let names = numbered.filter_map(|(number, file)| {
-            let is_begun = file.is_some_and(|it| {
+            let is_closed = file.is_some_and(|it| {
                 // A file that is being released is not needed, and may vanish before it can be
                 // linked.
                 it.has_records() && !matches!(it.state, State::Active | State::Releasing)
             });
-            is_begun.then(|| FileId(u32::try_from(number).unwrap_or(u32::MAX)))
+            is_closed.then(|| FileId(u32::try_from(number).unwrap_or(u32::MAX)))
         });
         Some(names.map(|file| self.log.disk.name(file)).collect())
     }
@@ -416,11 +416,11 @@ impl<D: Disk> Replicable for FileStorage<D> {
     }
 
     fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
-        self.forget_range(first, last, budget)
+        self.purge_range(first, last, budget)
     }
 
     fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
-        self.forget_dead_in(from, through, budget)
+        self.purge_tombstones(from, through, budget)
     }
 
     fn rekey(&mut self, token_key: &TokenKey) -> bool {
@@ -461,13 +461,13 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         let from = self.range.position(from.max(self.range.first()));
         let budget = budget.min(SCAN_LOADS_MAX);
         let mut found = Vec::new();
-        let next = self.index.walk(from, u64::MAX, budget, &mut |key_id, known| {
-            if self.shows_key(&known) {
-                found.push((key_id, known));
+        let next = self.index.walk(from, u64::MAX, budget, &mut |key_id, indexed| {
+            if self.is_scannable(&indexed) {
+                found.push((key_id, indexed));
             }
         });
         let mut next = next.and_then(|position| self.range.token_at(position));
-        let missing = found.iter().position(|(key_id, known)| !self.has_key(*key_id, known));
+        let missing = found.iter().position(|(key_id, indexed)| !self.has_key(*key_id, indexed));
         if let Some(missing) = missing {
             let position = |(key_id, _): &(KeyId, Indexed)| key_id.position;
             let cut = self.cut_before(Content::Keys, from, &found, missing, position);
@@ -477,9 +477,9 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             found.truncate(count);
             next = Some(token);
         }
-        for (key_id, known) in &found {
+        for (key_id, indexed) in &found {
             if let Some(token) = self.range.token_at(key_id.position) {
-                self.with_key(*key_id, known, |key| visit(self.entry(token, key, known)));
+                self.with_key(*key_id, indexed, |key| visit(self.entry(token, key, indexed)));
             }
         }
         Step::Done(next)
@@ -487,10 +487,10 @@ impl<D: Disk> Keyspace for FileStorage<D> {
 
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {
         self.now = now;
-        self.index.free_some(budget.div_ceil(SLOTS_PER_FREED_PART));
+        self.index.free_some(budget.div_ceil(SLOTS_PER_FREED_PARTITION));
         self.cache.collect_expired(budget / 2, now);
-        let (mut left, mut collected) = (budget, 0);
-        while let Some(key_id) = self.index.next_due(&mut left, now) {
+        let (mut remaining, mut collected) = (budget, 0);
+        while let Some(key_id) = self.index.next_due(&mut remaining, now) {
             self.expire(key_id);
             collected += 1;
         }
@@ -502,29 +502,29 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         // A record loaded for one caller's sample is equally random for whichever caller comes
         // first.
         let is_read = |key_id: &KeyId| {
-            self.find_live(*key_id, now).is_some_and(|known| self.has_key(*key_id, &known))
+            self.find_live(*key_id, now).is_some_and(|indexed| self.has_key(*key_id, &indexed))
         };
         let read = self.draws.iter().position(is_read);
         let read = read.and_then(|at| self.draws.remove(at));
         let read = read.and_then(|key_id| Some((key_id, self.find_live(key_id, now)?)));
-        let Some((key_id, known)) = read.or_else(|| self.draw_live(now)) else {
+        let Some((key_id, indexed)) = read.or_else(|| self.sample_live(now)) else {
             return Step::Done(None);
         };
-        if !self.has_key(key_id, &known) {
-            self.draws.truncate(DRAWS_KEPT_MAX);
+        if !self.has_key(key_id, &indexed) {
+            self.draws.truncate(PENDING_SAMPLES_MAX);
             self.draws.push_front(key_id);
-            let wanted = vec![Wanted { key_id, known, needs_value: false }];
-            return Step::Loading(self.start_loading(wanted, Purpose::Visit));
+            let requests = vec![ReadRequest { key_id, indexed, needs_value: false }];
+            return Step::Loading(self.start_loading(requests, Purpose::Visit));
         }
         let token = self.range.token_at(key_id.position).unwrap_or(Token::MIN);
-        Step::Done(self.key_of(key_id, &known).map(|key| self.entry(token, key, &known)))
+        Step::Done(self.key_of(key_id, &indexed).map(|key| self.entry(token, key, &indexed)))
     }
 
     fn idle_time(&self, token: Token, key: &[u8], now: WallTime) -> Option<Duration> {
         let cached = self.cache.idle_time(token, key, now);
         // A record that is not cached has not been accessed for a long time.
-        let long = Duration::from_secs(u64::from(crate::table::STAMP_AGE_MAX));
-        cached.or_else(|| self.find_live(self.key_id(token, key), now).map(|_| long))
+        let idle_max = Duration::from_secs(u64::from(crate::table::STAMP_AGE_MAX));
+        cached.or_else(|| self.find_live(self.key_id(token, key), now).map(|_| idle_max))
     }
 
     fn frequency(&self, token: Token) -> Option<u8> {
@@ -532,10 +532,10 @@ impl<D: Disk> Keyspace for FileStorage<D> {
     }
 
     fn record_bytes(&self, token: Token, key: &[u8], now: WallTime) -> Option<u64> {
-        let known = self.find_live(self.key_id(token, key), now)?;
+        let indexed = self.find_live(self.key_id(token, key), now)?;
         let cached = self.cache.record_bytes(token, key, now).unwrap_or(0);
         // Report the larger size rather than the sum, because both hold the same record.
-        Some(cached.max(record_bytes(known.payload_bytes as usize) as u64))
+        Some(cached.max(record_bytes(indexed.payload_bytes as usize) as u64))
     }
 
     fn clear(&mut self, version: Version) -> Result<(), Error> {
@@ -558,8 +558,8 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.cleared = self.cleared.max(version);
         self.log.floor = self.floor;
         self.dropped_at = self.log.appended();
-        self.cache.forget_all();
-        let left = self.index.clear(version);
+        self.cache.remove_all();
+        let remaining = self.index.clear(version);
         self.is_reclaiming_memory = true;
         let cleared = self.log.file(location.file).id;
         for file in self.log.files.iter_mut().flatten() {
@@ -569,7 +569,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
                 file.tombstone_bytes = 0;
             }
         }
-        left.iter().for_each(|(_, known)| self.count_live(known));
+        remaining.iter().for_each(|(_, indexed)| self.count_live(indexed));
         // Other shards may need the space.
         self.hurry_compaction();
         Ok(())

@@ -23,7 +23,7 @@ pub(super) struct SurveyedSegment {
     /// In the first segment of a run, the location at which the preceding WAL ends.
     pub(super) before: Option<(SegmentId, u32)>,
     /// True if one of the two header copies is blank.
-    pub(super) is_half: bool,
+    pub(super) has_blank_copy: bool,
 }
 
 /// The files of a directory.
@@ -44,14 +44,14 @@ pub(super) struct Survey {
 }
 
 /// The state of a file's header.
-enum Head {
+enum HeaderState {
     /// Both copies are the same.
     Intact(SegmentHeader),
     /// One copy is corrupt.
-    Patched(SegmentHeader),
+    OneCorrupt(SegmentHeader),
     /// One copy is blank: either a crash interrupted the first header write of a new file, or the
     /// copy is corrupt.
-    Half(SegmentHeader),
+    OneBlank(SegmentHeader),
     /// A crash tore the header write, so the copies differ. The file has no records yet, or none
     /// that are needed. Monotonic values are taken from both copies.
     Torn([SegmentHeader; HEADER_COUNT]),
@@ -60,7 +60,7 @@ enum Head {
     Damaged,
 }
 
-impl Head {
+impl HeaderState {
     fn of(blocks: &[u8]) -> Self {
         let mut copies = [FirstBlock::Damaged; HEADER_COUNT];
         for (copy, block) in copies.iter_mut().zip(blocks.chunks(BLOCK_BYTES)) {
@@ -78,9 +78,9 @@ impl Head {
                 Self::Unknown(format)
             }
             [FirstBlock::Header(header), FirstBlock::Blank]
-            | [FirstBlock::Blank, FirstBlock::Header(header)] => Self::Half(header),
+            | [FirstBlock::Blank, FirstBlock::Header(header)] => Self::OneBlank(header),
             [FirstBlock::Header(header), _] | [_, FirstBlock::Header(header)] => {
-                Self::Patched(header)
+                Self::OneCorrupt(header)
             }
             _ => Self::Damaged,
         }
@@ -115,43 +115,47 @@ impl Survey {
         bytes: u64,
         segment_bytes: usize,
     ) -> Result<(), OpenFailure> {
-        let head = if bytes < DATA_START as u64 {
-            Head::Blank
+        let header_state = if bytes < DATA_START as u64 {
+            HeaderState::Blank
         } else {
-            Head::of(&read(disk, file, 0, DATA_START)?)
+            HeaderState::of(&read(disk, file, 0, DATA_START)?)
         };
-        let is_size = bytes.is_power_of_two()
+        let is_valid_size = bytes.is_power_of_two()
             && (SEGMENT_BYTES_MIN as u64..=segment_bytes as u64).contains(&bytes);
         let name = disk.name(file);
         let size = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let is_half = matches!(head, Head::Half(_));
-        let (state, header) = match head {
-            Head::Unknown(format) => return Err(OpenFailure::UnknownFormat { file: name, format }),
+        let has_blank_copy = matches!(header_state, HeaderState::OneBlank(_));
+        let (state, header) = match header_state {
+            HeaderState::Unknown(format) => {
+                return Err(OpenFailure::UnknownFormat { file: name, format });
+            }
             // The creation of the file was interrupted.
-            Head::Blank if !is_size => (State::Releasing, None),
-            Head::Blank => (State::Free, None),
-            Head::Torn(headers) => {
-                headers.iter().for_each(|header| self.raise(header));
+            HeaderState::Blank if !is_valid_size => (State::Releasing, None),
+            HeaderState::Blank => (State::Free, None),
+            HeaderState::Torn(headers) => {
+                headers.iter().for_each(|header| self.merge_watermarks(header));
                 self.half_free.push(file);
                 (State::Releasing, None)
             }
-            Head::Damaged => {
+            HeaderState::Damaged => {
                 self.damages.push(header_damage(name.clone(), None, DATA_START));
                 (State::Damaged, None)
             }
-            Head::Patched(header) => {
+            HeaderState::OneCorrupt(header) => {
                 self.damages.push(header_damage(name.clone(), header.segment, BLOCK_BYTES));
                 (State::Free, Some(header))
             }
-            Head::Intact(header) | Head::Half(header) => (State::Free, Some(header)),
+            HeaderState::Intact(header) | HeaderState::OneBlank(header) => {
+                (State::Free, Some(header))
+            }
         };
         self.files[file.0 as usize] = Some(File::new(state, SegmentId(0), size));
         let Some(header) = header else { return Ok(()) };
-        if bytes != u64::from(header.file_bytes) || !is_size {
+        if bytes != u64::from(header.file_bytes) || !is_valid_size {
             let expected = u64::from(header.file_bytes);
             return Err(OpenFailure::Size { file: name, found: bytes, expected });
         }
-        self.raise(&header);
+        self.merge_watermarks(&header);
         let Some(id) = header.segment else { return Ok(()) };
         self.files[file.0 as usize] = Some(File::new(State::Sealed, id, size));
         let tail = read(disk, file, bytes - BLOCK_BYTES as u64, BLOCK_BYTES)?;
@@ -162,13 +166,13 @@ impl Survey {
             trailer: read_trailer(id, &tail),
             token_key: header.token_key,
             before: header.before,
-            is_half,
+            has_blank_copy,
         });
         Ok(())
     }
 
     /// Merges the monotonically increasing values of a header.
-    fn raise(&mut self, header: &SegmentHeader) {
+    fn merge_watermarks(&mut self, header: &SegmentHeader) {
         self.version_max = self.version_max.max(header.version_max);
         self.floor = self.floor.max(header.floor);
         self.promised = self.promised.max(header.promised);
@@ -183,9 +187,9 @@ impl Survey {
             let is_first = last != Some(found.id);
             last = Some(found.id);
             if !is_first {
-                let aside =
+                let duplicate =
                     self.files[found.file.0 as usize].as_mut().expect("the segment has a file");
-                *aside = File::new(State::Damaged, SegmentId(0), aside.bytes);
+                *duplicate = File::new(State::Damaged, SegmentId(0), duplicate.bytes);
                 self.damages.push(Damage {
                     file: disk.name(found.file),
                     segment: Some(found.id.0),

@@ -15,13 +15,13 @@ use super::threads::Completion;
 use crate::backend::{ReadError, Ticket};
 
 /// A key with its token.
-pub(super) type Name = (Token, Box<[u8]>);
+pub(super) type LoadKey = (Token, Box<[u8]>);
 
 /// The resources held by an unreleased ticket.
 #[derive(Debug, Default)]
 pub(super) struct TicketState {
     /// Keys pinned for the ticket.
-    pub(super) pinned: SmallVec<[Name; 1]>,
+    pub(super) pinned: SmallVec<[LoadKey; 1]>,
     missing_count: usize,
     /// The start token of a scan whose blocks are fetched into the cache, and whether the fetch has
     /// completed.
@@ -31,10 +31,10 @@ pub(super) struct TicketState {
 /// The tickets of a store, and the reads that they wait for.
 #[derive(Debug, Default)]
 pub(super) struct Loads {
-    last: u64,
-    held: BTreeMap<Ticket, TicketState>,
+    last_ticket: u64,
+    state: BTreeMap<Ticket, TicketState>,
     /// The tickets waiting for each key that is being read.
-    reading: BTreeMap<Name, SmallVec<[Ticket; 1]>>,
+    reading: BTreeMap<LoadKey, SmallVec<[Ticket; 1]>>,
     /// Number of outstanding requests to the reader threads.
     request_count: usize,
     ready: VecDeque<(Ticket, Result<(), ReadError>)>,
@@ -45,18 +45,18 @@ pub(super) struct Loads {
 impl Loads {
     /// Creates a ticket that holds nothing and is not ready.
     fn ticket(&mut self) -> Ticket {
-        self.last += 1;
-        let ticket = Ticket(self.last);
-        self.held.insert(ticket, TicketState::default());
+        self.last_ticket += 1;
+        let ticket = Ticket(self.last_ticket);
+        self.state.insert(ticket, TicketState::default());
         ticket
     }
 
     /// Creates a ticket that becomes ready when all `names` have been read. Also returns the names
     /// that are not being read already.
-    pub(super) fn wait_for(&mut self, names: Vec<Name>) -> (Ticket, Vec<Name>) {
+    pub(super) fn wait_for(&mut self, names: Vec<LoadKey>) -> (Ticket, Vec<LoadKey>) {
         let ticket = self.ticket();
-        let held = self.held.get_mut(&ticket).expect("the ticket is open");
-        held.missing_count = names.len();
+        let state = self.state.get_mut(&ticket).expect("the ticket is open");
+        state.missing_count = names.len();
         if names.is_empty() {
             self.ready.push_back((ticket, Ok(())));
         }
@@ -75,15 +75,15 @@ impl Loads {
     /// Creates a ticket for fetching the blocks that start at token `from`.
     pub(super) fn wait_for_blocks(&mut self, from: Token) -> Ticket {
         let ticket = self.ticket();
-        self.held.get_mut(&ticket).expect("the ticket is open").blocks = Some((from, false));
+        self.state.get_mut(&ticket).expect("the ticket is open").blocks = Some((from, false));
         self.request_count += 1;
         ticket
     }
 
     /// Marks a ticket as holding blocks that were fetched for another ticket.
     pub(super) fn share_blocks(&mut self, ticket: Ticket, from: Token) {
-        if let Some(held) = self.held.get_mut(&ticket) {
-            held.blocks = Some((from, true));
+        if let Some(state) = self.state.get_mut(&ticket) {
+            state.blocks = Some((from, true));
         }
     }
 
@@ -102,9 +102,9 @@ impl Loads {
     }
 
     /// Creates a ticket for a key that was read synchronously. It is never reported as ready.
-    pub(super) fn hold_now(&mut self, name: Name) -> Ticket {
+    pub(super) fn pinned_ticket(&mut self, name: LoadKey) -> Ticket {
         let ticket = self.ticket();
-        self.held.get_mut(&ticket).expect("the ticket is open").pinned.push(name);
+        self.state.get_mut(&ticket).expect("the ticket is open").pinned.push(name);
         ticket
     }
 
@@ -114,27 +114,27 @@ impl Loads {
 
     /// Returns true if the blocks starting at `from` were fetched for a ticket that is still held.
     pub(super) fn has_blocks(&self, from: Token) -> bool {
-        self.held.values().any(|held| held.blocks == Some((from, true)))
+        self.state.values().any(|state| state.blocks == Some((from, true)))
     }
 
     /// Returns true if a read of the key is in flight.
-    pub(super) fn is_read(&self, token: Token, key: &[u8]) -> bool {
+    pub(super) fn is_being_read(&self, token: Token, key: &[u8]) -> bool {
         !self.reading.is_empty() && self.reading.contains_key(&(token, key.into()))
     }
 
     /// Handles the completion of a key's read. Returns the number of tickets that must pin it.
-    pub(super) fn on_read(&mut self, name: &Name, result: &Result<(), ReadError>) -> u32 {
+    pub(super) fn on_read(&mut self, name: &LoadKey, result: &Result<(), ReadError>) -> u32 {
         let mut pin_count = 0;
         for ticket in self.reading.remove(name).unwrap_or_default() {
-            let Some(held) = self.held.get_mut(&ticket) else { continue };
+            let Some(state) = self.state.get_mut(&ticket) else { continue };
             if result.is_ok() {
-                held.pinned.push(name.clone());
+                state.pinned.push(name.clone());
                 pin_count += 1;
             }
             // An error makes the ticket ready, even if it is waiting for other keys.
-            let is_done = held.missing_count == 1 || result.is_err() && held.missing_count > 0;
-            held.missing_count =
-                if result.is_err() { 0 } else { held.missing_count.saturating_sub(1) };
+            let is_done = state.missing_count == 1 || result.is_err() && state.missing_count > 0;
+            state.missing_count =
+                if result.is_err() { 0 } else { state.missing_count.saturating_sub(1) };
             if is_done {
                 self.ready.push_back((ticket, result.clone()));
             }
@@ -144,8 +144,8 @@ impl Loads {
 
     /// Handles the completion of a block fetch for a scan.
     pub(super) fn on_cached(&mut self, ticket: Ticket, result: Result<(), ReadError>) {
-        if let Some(held) = self.held.get_mut(&ticket) {
-            held.blocks = held.blocks.map(|(from, _)| (from, true));
+        if let Some(state) = self.state.get_mut(&ticket) {
+            state.blocks = state.blocks.map(|(from, _)| (from, true));
             self.ready.push_back((ticket, result));
         }
     }
@@ -168,7 +168,7 @@ impl Loads {
     }
 
     pub(super) fn release(&mut self, ticket: Ticket) -> Option<TicketState> {
-        self.held.remove(&ticket)
+        self.state.remove(&ticket)
     }
 
     /// Counts a reader request that is not already counted by a ticket.
@@ -182,11 +182,11 @@ impl Loads {
     }
 
     /// Counts a reply from a reader thread.
-    pub(super) fn note(&mut self, done: &Completion) {
-        let is_read = matches!(
-            done,
+    pub(super) fn count_reply(&mut self, completion: &Completion) {
+        let is_being_read = matches!(
+            completion,
             Completion::Read { .. } | Completion::Cached { .. } | Completion::Listed { .. }
         );
-        self.request_count -= usize::from(is_read);
+        self.request_count -= usize::from(is_being_read);
     }
 }

@@ -82,7 +82,7 @@ pub(crate) struct LsmStorage {
     writer: Writer,
     readers: Readers,
     replies: ReplySender,
-    done: mpsc::Receiver<Completion>,
+    completion: mpsc::Receiver<Completion>,
     bell: Option<Wakeup>,
     directory: PathBuf,
     range: ShardRange,
@@ -205,11 +205,11 @@ impl LsmStorage {
         if state.is_clearing {
             trees.clear()?;
         }
-        let (done, received) = mpsc::channel();
+        let (completion, receiver) = mpsc::channel();
         // If no wakeup channel can be created, the core polls for completions in its next
         // iteration.
         let (bell, wakeup_sender) = Wakeup::new(&disk.io).ok().unzip();
-        let replies = ReplySender { done, wakeup_sender };
+        let replies = ReplySender { completion, wakeup_sender };
         let mut store = Self {
             writer: Writer::start(trees.clone(), replies.clone())?,
             pending: Pending::new(&trees),
@@ -217,7 +217,7 @@ impl LsmStorage {
             trees,
             readers,
             replies,
-            done: received,
+            completion: receiver,
             bell,
             directory,
             range: options.range,
@@ -261,11 +261,11 @@ impl LsmStorage {
 
     /// Returns the metadata of a key's record from memory: `None` if only the trees know, and
     /// `Some(None)` if the key has no record.
-    fn known(&self, token: Token, key: &[u8]) -> Option<Option<RecordMeta>> {
+    fn meta(&self, token: Token, key: &[u8]) -> Option<Option<RecordMeta>> {
         if let Some(entry) = self.resident.find(token, key) {
-            return Some(entry.stored.as_ref().map(|stored| stored.known(key.len())));
+            return Some(entry.stored.as_ref().map(|stored| stored.meta(key.len())));
         }
-        let record = self.cache.kept(token, key)?;
+        let record = self.cache.find_record(token, key)?;
         Some(Some(RecordMeta {
             version: record.version,
             expires_at: record.expires_at,
@@ -283,21 +283,21 @@ impl LsmStorage {
         after: Option<&Mutation<'_>>,
     ) {
         let tree_key = tree_key(&self.token_key, token, key);
-        let known = after.map(RecordMeta::of);
+        let meta = after.map(RecordMeta::of);
         let Trees { records, values, expiries, names, .. } = &self.trees;
         let batch = &mut self.pending.batch;
-        let name = known.and_then(|known| known.name());
+        let name = meta.and_then(|meta| meta.name());
         // The trees do not accept an empty key, so a range scan looks it up separately.
         if !key.is_empty() && name != before.and_then(|before| before.name()) {
-            let place = record::name(&self.token_key, key);
+            let name_key = record::name(&self.token_key, key);
             match name {
-                Some(at) => batch.insert(names, &*place, record::encode_named(key, at)),
-                None => batch.remove(names, &*place),
+                Some(at) => batch.insert(names, &*name_key, record::encode_named(key, at)),
+                None => batch.remove(names, &*name_key),
             }
         }
         if let Some(before) = before {
             self.state.totals.subtract(&before);
-            if before.is_separated() && !known.is_some_and(|known| known.is_separated()) {
+            if before.is_separated() && !meta.is_some_and(|meta| meta.is_separated()) {
                 batch.remove(values, &tree_key[..]);
             }
             if let Some(at) = before.expires_at.filter(|_| before.is_value()) {
@@ -339,19 +339,19 @@ impl LsmStorage {
     }
 
     /// Reclaims an expired record.
-    fn expire(&mut self, token: Token, key: &[u8], known: RecordMeta) {
+    fn expire(&mut self, token: Token, key: &[u8], meta: RecordMeta) {
         self.counters.expired_count += 1;
-        let RecordMeta { version, expires_at, .. } = known;
+        let RecordMeta { version, expires_at, .. } = meta;
         if let Some(observer) = self.observer.as_ref().filter(|_| version > self.state.cleared) {
             observer(StoreEvent::Removed { token, key: Some(key), cause: RemovalCause::Expired });
         }
         // A cleared record needs no tombstone, because the floor covers it.
         if self.tombstones == Tombstones::Keep && version > self.state.cleared {
-            let ended = Mutation::new(key, None, version).with_expiry(expires_at);
-            self.replace(token, key, Some(known), Some(&ended));
+            let tombstone = Mutation::new(key, None, version).with_expiry(expires_at);
+            self.replace(token, key, Some(meta), Some(&tombstone));
         } else {
             self.state.floor = self.state.floor.max(version);
-            self.replace(token, key, Some(known), None);
+            self.replace(token, key, Some(meta), None);
         }
     }
 
@@ -364,13 +364,13 @@ impl LsmStorage {
         now: WallTime,
         before: Option<RecordMeta>,
     ) -> bool {
-        let is_kept = self.tombstones == Tombstones::Keep;
-        let is_dead = mutation.expires_at.is_some_and(|at| at <= now) && !is_kept;
+        let keeps_tombstones = self.tombstones == Tombstones::Keep;
+        let is_dead = mutation.expires_at.is_some_and(|at| at <= now) && !keeps_tombstones;
         self.state.version_max = self.state.version_max.max(mutation.version);
         self.counters.record_count += 1;
         if mutation.value.is_some() && !is_dead {
             self.replace(token, mutation.key, before, Some(mutation));
-        } else if is_kept {
+        } else if keeps_tombstones {
             self.replace(token, mutation.key, before, Some(&Mutation { value: None, ..*mutation }));
         } else {
             self.state.floor = self.state.floor.max(mutation.version);
@@ -438,15 +438,15 @@ impl LsmStorage {
 
     /// Processes the completions from the background threads.
     fn reap(&mut self) {
-        while let Ok(done) = self.done.try_recv() {
-            self.on_done(done);
+        while let Ok(completion) = self.completion.try_recv() {
+            self.on_completion(completion);
         }
     }
 
     /// Handles one completion from a background thread.
-    fn on_done(&mut self, done: Completion) {
-        self.loads.note(&done);
-        match done {
+    fn on_completion(&mut self, completion: Completion) {
+        self.loads.count_reply(&completion);
+        match completion {
             Completion::Written { through, is_durable, free_bytes, is_job, nanos } => {
                 self.free_bytes = free_bytes;
                 self.is_writing &= !is_job;
@@ -492,8 +492,8 @@ impl LsmStorage {
         let (loads, cache, now) = (&self.loads, &mut self.cache, self.now);
         self.resident.settle(
             through,
-            |token, key| loads.is_read(token, key),
-            |token, entry| keep(cache, token, &entry, now),
+            |token, key| loads.is_being_read(token, key),
+            |token, entry| put_record(cache, token, &entry, now),
         );
         self.loads.wake_space_waiters();
         self.send_listings();
@@ -512,10 +512,10 @@ impl LsmStorage {
 }
 
 /// Caches a record that is no longer resident.
-fn keep(cache: &mut MemoryStorage, token: Token, entry: &resident::Entry, now: WallTime) {
+fn put_record(cache: &mut MemoryStorage, token: Token, entry: &resident::Entry, now: WallTime) {
     let mutation = entry.stored.as_ref().and_then(|stored| stored.mutation(&entry.key));
     if let Some(mutation) = mutation.filter(|mutation| mutation.value.is_some()) {
-        cache.keep(token, &mutation, now);
+        cache.put_record(token, &mutation, now);
     }
 }
 
@@ -543,9 +543,9 @@ impl Drop for LsmStorage {
     fn drop(&mut self) {
         self.writer.end();
         while self.loads.is_reading()
-            && let Ok(done) = self.done.recv()
+            && let Ok(completion) = self.completion.recv()
         {
-            self.loads.note(&done);
+            self.loads.count_reply(&completion);
         }
     }
 }

@@ -26,7 +26,7 @@ pub(super) struct Query {
     pub(super) count: usize,
     token_key: TokenKey,
     /// Records up to this version have been cleared.
-    removed: Version,
+    cleared_through: Version,
     /// True if some cleared records may still be in the trees, so that each key must be looked up.
     is_sweeping: bool,
 }
@@ -55,8 +55,8 @@ pub(super) struct Listings {
 impl Listings {
     /// Stores the result of a query, unless its ticket has been released.
     pub(super) fn end(&mut self, ticket: Ticket, listing: Listing) {
-        if let Some((_, answer)) = self.by_ticket.get_mut(&ticket) {
-            *answer = Some(listing);
+        if let Some((_, reply)) = self.by_ticket.get_mut(&ticket) {
+            *reply = Some(listing);
         }
     }
 
@@ -67,8 +67,8 @@ impl Listings {
     /// Returns the newest result for a range. An older result, made for another caller, may be
     /// missing later writes.
     fn find(&self, range: &KeyRange) -> Option<&Listing> {
-        let mut replies = self.by_ticket.values().rev().filter(|(asked, _)| asked == range);
-        replies.find_map(|(_, answer)| answer.as_ref())
+        let mut replies = self.by_ticket.values().rev().filter(|(requested, _)| requested == range);
+        replies.find_map(|(_, reply)| reply.as_ref())
     }
 }
 
@@ -88,8 +88,8 @@ impl LsmStorage {
             return Step::Loading(self.list(range, budget));
         };
         for (key, expires_at) in &listing.names {
-            let is_live = match self.known(self.token_key.token(key), key) {
-                Some(known) => known.is_some_and(|known| known.is_live(now)),
+            let is_live = match self.meta(self.token_key.token(key), key) {
+                Some(meta) => meta.is_some_and(|meta| meta.is_live(now)),
                 None => expires_at.is_none_or(|at| at > now),
             };
             if is_live {
@@ -110,7 +110,7 @@ impl LsmStorage {
             range: range.clone(),
             count: budget.clamp(1, scan::STEP_COUNT_MAX),
             token_key: self.token_key.clone(),
-            removed: self.state.cleared,
+            cleared_through: self.state.cleared,
             is_sweeping: self.clearing_from.is_some(),
         };
         self.listings.waiting.push((self.appended, ticket, query));
@@ -137,15 +137,15 @@ impl Query {
         let mut list = ListingBuilder::new(&self, trees);
         let KeyRange { first, end } = &self.range;
         if first.is_empty()
-            && let Some(known) = self.look_up(trees, &[])?
+            && let Some(meta) = self.lookup(trees, &[])?
         {
-            list.listing.names.push((Box::default(), known.expires_at));
+            list.listing.names.push((Box::default(), meta.expires_at));
         }
         // Very long keys with a common prefix are not ordered in the tree, so widen the range to
         // cover all of them.
         let first = &first[..first.len().min(record::LONG_PREFIX_BYTES)];
         let end = end.as_ref().and_then(|end| match end.get(..record::LONG_PREFIX_BYTES) {
-            Some(begin) => KeyRange::of_prefix(begin.to_vec()).end,
+            Some(prefix) => KeyRange::of_prefix(prefix.to_vec()).end,
             None => Some(end.clone()),
         });
         let names = match end {
@@ -159,11 +159,11 @@ impl Query {
             if !self.range.contains(&key) {
                 continue;
             }
-            let begin = name.get(..record::LONG_PREFIX_BYTES);
-            if begin != group.begin() && list.add_all(&mut group)? {
+            let prefix = name.get(..record::LONG_PREFIX_BYTES);
+            if prefix != group.prefix() && list.add_all(&mut group)? {
                 return Ok(list.listing);
             }
-            if begin.is_some() {
+            if prefix.is_some() {
                 group.add(key, expires_at, self.count);
             } else if list.add(key, expires_at)? {
                 return Ok(list.listing);
@@ -174,10 +174,10 @@ impl Query {
     }
 
     /// Returns the metadata of a key's record if it has a value and has not been cleared.
-    fn look_up(&self, trees: &Trees, key: &[u8]) -> fjall::Result<Option<RecordMeta>> {
+    fn lookup(&self, trees: &Trees, key: &[u8]) -> fjall::Result<Option<RecordMeta>> {
         let stored = trees.read(&tree_key(&self.token_key, self.token_key.token(key), key))?;
-        let known = stored.map(|stored| stored.known(key.len()));
-        Ok(known.filter(|known| known.is_value() && known.version > self.removed))
+        let meta = stored.map(|stored| stored.meta(key.len()));
+        Ok(meta.filter(|meta| meta.is_value() && meta.version > self.cleared_through))
     }
 }
 
@@ -188,7 +188,7 @@ struct PrefixGroup(BTreeMap<Box<[u8]>, Option<WallTime>>);
 
 impl PrefixGroup {
     /// Returns the common prefix, or `None` if the group is empty.
-    fn begin(&self) -> Option<&[u8]> {
+    fn prefix(&self) -> Option<&[u8]> {
         self.0.first_key_value().and_then(|(key, _)| key.get(..record::LONG_PREFIX_BYTES))
     }
 
@@ -225,8 +225,8 @@ impl<'q> ListingBuilder<'q> {
         }
         self.examined += 1;
         self.bytes += key.len();
-        let is_there = !self.query.is_sweeping || self.query.look_up(self.trees, &key)?.is_some();
-        if is_there {
+        let is_present = !self.query.is_sweeping || self.query.lookup(self.trees, &key)?.is_some();
+        if is_present {
             self.listing.names.push((key, expires_at));
         }
         Ok(false)

@@ -43,10 +43,10 @@ const SEPARATED: u8 = 1;
 
 /// Returns the tree key of a record.
 pub(super) fn tree_key(token_key: &TokenKey, token: Token, key: &[u8]) -> Vec<u8> {
-    let (begin, rest) = key.split_at(key.len().min(KEY_BYTES_MAX));
-    let mut bytes = Vec::with_capacity(TOKEN_BYTES + begin.len() + size_of::<u64>());
+    let (prefix, rest) = key.split_at(key.len().min(KEY_BYTES_MAX));
+    let mut bytes = Vec::with_capacity(TOKEN_BYTES + prefix.len() + size_of::<u64>());
     bytes.extend_from_slice(&token.0.to_be_bytes());
-    bytes.extend_from_slice(begin);
+    bytes.extend_from_slice(prefix);
     if !rest.is_empty() {
         bytes.extend_from_slice(&token_key.fingerprint(key).to_be_bytes());
     }
@@ -188,9 +188,9 @@ impl Stored {
         let stored = Self { record, value: None };
         let (tag, mutation) = stored.parts().ok_or(Damaged)?;
         let has_length = mutation.value.is_some_and(|it| it.len() == size_of::<u64>());
-        let is_key_whole = mutation.key.is_empty() || key.len() > KEY_BYTES_MAX;
-        let is_sound = tag == INLINE || tag == SEPARATED && has_length;
-        if is_sound && is_key_whole { Ok(stored) } else { Err(Damaged) }
+        let is_key_valid = mutation.key.is_empty() || key.len() > KEY_BYTES_MAX;
+        let is_tag_valid = tag == INLINE || tag == SEPARATED && has_length;
+        if is_tag_valid && is_key_valid { Ok(stored) } else { Err(Damaged) }
     }
 
     fn parts(&self) -> Option<(u8, Mutation<'_>)> {
@@ -198,30 +198,30 @@ impl Stored {
         Some((*tag, mutation::access(archive).ok()?))
     }
 
-    fn sound_parts(&self) -> (u8, Mutation<'_>) {
+    fn validated_parts(&self) -> (u8, Mutation<'_>) {
         self.parts().expect("a stored record is valid")
     }
 
     /// Returns the full key, given the part `in_tree` that the tree key holds.
     pub(super) fn key<'a>(&'a self, in_tree: &'a [u8]) -> &'a [u8] {
-        let key = self.sound_parts().1.key;
+        let key = self.validated_parts().1.key;
         if key.is_empty() { in_tree } else { key }
     }
 
-    pub(super) fn known(&self, key_len: usize) -> RecordMeta {
-        let (tag, mutation) = self.sound_parts();
-        let mut known = RecordMeta { key_len, ..RecordMeta::of(&mutation) };
+    pub(super) fn meta(&self, key_len: usize) -> RecordMeta {
+        let (tag, mutation) = self.validated_parts();
+        let mut meta = RecordMeta { key_len, ..RecordMeta::of(&mutation) };
         if tag == SEPARATED {
             let length = mutation.value.and_then(|bytes| bytes.try_into().ok());
             let length = length.map_or(0, u64::from_be_bytes);
-            known.value_len = Some(usize::try_from(length).unwrap_or(usize::MAX));
+            meta.value_len = Some(usize::try_from(length).unwrap_or(usize::MAX));
         }
-        known
+        meta
     }
 
     /// Returns the accepted mutation, or `None` if its value has not been read.
     pub(super) fn mutation<'a>(&'a self, key: &'a [u8]) -> Option<Mutation<'a>> {
-        let (tag, mutation) = self.sound_parts();
+        let (tag, mutation) = self.validated_parts();
         let value = if tag == SEPARATED { Some(&**self.value.as_ref()?) } else { mutation.value };
         Some(Mutation { key, value, ..mutation })
     }
@@ -249,27 +249,27 @@ pub(super) struct Totals {
     pub(super) payload_bytes: u64,
 }
 
-fn expiry_ms(known: &RecordMeta) -> u128 {
-    known.expires_at.filter(|_| known.is_value()).map_or(0, |at| at.as_millis().into())
+fn expiry_ms(meta: &RecordMeta) -> u128 {
+    meta.expires_at.filter(|_| meta.is_value()).map_or(0, |at| at.as_millis().into())
 }
 
 impl Totals {
-    pub(super) fn add(&mut self, known: &RecordMeta) {
-        let is_value = u64::from(known.is_value());
+    pub(super) fn add(&mut self, meta: &RecordMeta) {
+        let is_value = u64::from(meta.is_value());
         self.key_count += is_value;
         self.tombstone_count += 1 - is_value;
-        self.expiring_key_count += u64::from(known.is_value() && known.expires_at.is_some());
-        self.expiry_sum_ms += expiry_ms(known);
-        self.payload_bytes += known.payload_bytes();
+        self.expiring_key_count += u64::from(meta.is_value() && meta.expires_at.is_some());
+        self.expiry_sum_ms += expiry_ms(meta);
+        self.payload_bytes += meta.payload_bytes();
     }
 
-    pub(super) fn subtract(&mut self, known: &RecordMeta) {
-        let is_value = u64::from(known.is_value());
+    pub(super) fn subtract(&mut self, meta: &RecordMeta) {
+        let is_value = u64::from(meta.is_value());
         self.key_count -= is_value;
         self.tombstone_count -= 1 - is_value;
-        self.expiring_key_count -= u64::from(known.is_value() && known.expires_at.is_some());
-        self.expiry_sum_ms = self.expiry_sum_ms.saturating_sub(expiry_ms(known));
-        self.payload_bytes -= known.payload_bytes();
+        self.expiring_key_count -= u64::from(meta.is_value() && meta.expires_at.is_some());
+        self.expiry_sum_ms = self.expiry_sum_ms.saturating_sub(expiry_ms(meta));
+        self.payload_bytes -= meta.payload_bytes();
     }
 }
 

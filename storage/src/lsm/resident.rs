@@ -111,10 +111,10 @@ impl Resident {
     /// Pins a key `count` times. `stored` is the result of reading it, and is ignored if the key is
     /// already resident.
     pub(super) fn pin(&mut self, token: Token, key: &[u8], stored: Option<Stored>, count: u32) {
-        let is_known = self.find(token, key).is_some();
+        let is_resident = self.find(token, key).is_some();
         let (entry, bytes) = self.entry(token, key);
         entry.pin_count += count;
-        if !is_known {
+        if !is_resident {
             *bytes -= entry.bytes();
             entry.stored = stored;
             *bytes += entry.bytes();
@@ -123,12 +123,12 @@ impl Resident {
 
     /// Releases one pin of a key. If the key no longer needs to be resident, removes and returns
     /// its entry.
-    pub(super) fn unpin(&mut self, token: Token, key: &[u8], is_read: bool) -> Option<Entry> {
+    pub(super) fn unpin(&mut self, token: Token, key: &[u8], is_being_read: bool) -> Option<Entry> {
         let settled = self.settled;
         let (entry, _) = self.entry(token, key);
         entry.pin_count = entry.pin_count.checked_sub(1).expect("the key is pinned");
-        let may_leave = entry.pin_count == 0 && entry.written_at <= settled && !is_read;
-        may_leave.then(|| self.remove(token, key))
+        let is_releasable = entry.pin_count == 0 && entry.written_at <= settled && !is_being_read;
+        is_releasable.then(|| self.remove(token, key))
     }
 
     fn remove(&mut self, token: Token, key: &[u8]) -> Entry {
@@ -143,26 +143,26 @@ impl Resident {
     }
 
     /// Records that the tree has all writes up to `through`. Removes the entries that no longer
-    /// need to be resident and passes them to `take`, except for keys for which `is_read` reports
+    /// need to be resident and passes them to `on_release`, except for keys for which `is_being_read` reports
     /// an in-flight read.
     pub(super) fn settle(
         &mut self,
         through: LogPosition,
-        is_read: impl Fn(Token, &[u8]) -> bool,
-        mut take: impl FnMut(Token, Entry),
+        is_being_read: impl Fn(Token, &[u8]) -> bool,
+        mut on_release: impl FnMut(Token, Entry),
     ) {
         self.settled = through;
         while let Some((_, token)) = self.written.front().copied().filter(|(at, _)| *at <= through)
         {
             self.written.pop_front();
             let Some(entries) = self.by_token.get(&token) else { continue };
-            let may_leave = |it: &&Entry| {
-                it.pin_count == 0 && it.written_at <= through && !is_read(token, &it.key)
+            let is_releasable = |it: &&Entry| {
+                it.pin_count == 0 && it.written_at <= through && !is_being_read(token, &it.key)
             };
-            let leaving: SmallVec<[Box<[u8]>; 1]> =
-                entries.iter().filter(may_leave).map(|it| it.key.clone()).collect();
-            for key in leaving {
-                take(token, self.remove(token, &key));
+            let released: SmallVec<[Box<[u8]>; 1]> =
+                entries.iter().filter(is_releasable).map(|it| it.key.clone()).collect();
+            for key in released {
+                on_release(token, self.remove(token, &key));
             }
         }
     }
@@ -171,11 +171,11 @@ impl Resident {
     pub(super) fn up_to(&self, version: Version) -> Vec<(Token, Box<[u8]>, RecordMeta)> {
         let all =
             self.by_token.iter().flat_map(|(token, it)| it.iter().map(move |it| (*token, it)));
-        let known = all.filter_map(|(token, entry)| {
-            let known = entry.stored.as_ref()?.known(entry.key.len());
-            Some((token, entry.key.clone(), known))
+        let meta = all.filter_map(|(token, entry)| {
+            let meta = entry.stored.as_ref()?.meta(entry.key.len());
+            Some((token, entry.key.clone(), meta))
         });
-        known.filter(|(_, _, known)| known.version <= version).collect()
+        meta.filter(|(_, _, meta)| meta.version <= version).collect()
     }
 
     /// Marks all resident keys as deleted by a write at position `at`.

@@ -4,7 +4,7 @@ use fjall::Slice;
 use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Token, WallTime};
 
-use super::loads::Name;
+use super::loads::LoadKey;
 use super::record::{RecordMeta, Stored, split_expiry_key, split_tree_key};
 use super::threads::{ReadRequest, damaged};
 use super::{LsmStorage, Trees};
@@ -34,8 +34,8 @@ impl ScannedRecord {
         self.stored.key(&self.key)
     }
 
-    pub(super) fn known(&self) -> RecordMeta {
-        self.stored.known(self.key().len())
+    pub(super) fn meta(&self) -> RecordMeta {
+        self.stored.meta(self.key().len())
     }
 }
 
@@ -48,7 +48,7 @@ impl LsmStorage {
         budget: usize,
     ) -> fjall::Result<(Vec<ScannedRecord>, Option<Token>)> {
         let (mut found, next) = self.scan_raw(span, budget)?;
-        found.retain(|it| it.known().version > self.state.cleared);
+        found.retain(|it| it.meta().version > self.state.cleared);
         Ok((found, next))
     }
 
@@ -77,7 +77,7 @@ impl LsmStorage {
             }
             last_seen = Some(token);
             let entries = resident.next_if(|(it, _)| *it == token).map_or(&[][..], |(_, it)| it);
-            let begin = found.len();
+            let start = found.len();
             while let Some(record) = tree_cursor.take(token)? {
                 examined += 1;
                 let is_superseded = entries.iter().any(|entry| *entry.key == *record.key());
@@ -92,10 +92,10 @@ impl LsmStorage {
                 }
             }
             // Few keys share a token, so this sort is cheap.
-            found[begin..].sort_by(|one, other| one.key().cmp(other.key()));
+            found[start..].sort_by(|one, other| one.key().cmp(other.key()));
             let separated =
-                found[begin..].iter().map(ScannedRecord::known).filter(RecordMeta::is_separated);
-            value_bytes += separated.filter_map(|known| known.value_len).sum::<usize>();
+                found[start..].iter().map(ScannedRecord::meta).filter(RecordMeta::is_separated);
+            value_bytes += separated.filter_map(|meta| meta.value_len).sum::<usize>();
         }
     }
 
@@ -138,7 +138,7 @@ impl LsmStorage {
     }
 
     /// Returns the keys in `found` whose values must still be read.
-    pub(super) fn without_values(found: &[ScannedRecord]) -> Vec<Name> {
+    pub(super) fn without_values(found: &[ScannedRecord]) -> Vec<LoadKey> {
         let missing = found.iter().filter(|it| it.stored.mutation(it.key()).is_none());
         missing.map(|it| (it.token, it.key().into())).collect()
     }
@@ -182,10 +182,10 @@ struct TreeCursor {
 
 impl TreeCursor {
     fn new(trees: &Trees, first: Token, last: Token) -> Self {
-        let begin = first.0.to_be_bytes().to_vec();
+        let start = first.0.to_be_bytes().to_vec();
         let records = match last.next() {
-            Some(end) => trees.records.range(begin..end.0.to_be_bytes().to_vec()),
-            None => trees.records.range(begin..),
+            Some(end) => trees.records.range(start..end.0.to_be_bytes().to_vec()),
+            None => trees.records.range(start..),
         };
         Self { records, next: None }
     }

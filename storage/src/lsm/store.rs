@@ -5,12 +5,12 @@ use std::time::Duration;
 use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 
-use super::loads::Name;
+use super::loads::LoadKey;
 use super::record::{self, RecordMeta, StoreState, Stored, Totals};
 use super::resident::Entry as Resident;
 use super::scan::ScannedRecord;
 use super::threads::{DELETION_BYTES_MIN, FREE_BYTES_MIN, Job, ReadRequest};
-use super::{Draw, LsmStorage, Pending, check_size, keep};
+use super::{Draw, LsmStorage, Pending, check_size, put_record};
 use crate::backend::{
     Accepted, Applied, Entry, Error, Eviction, KeyRange, Keyspace, Log, LogPosition, LogStats,
     Lookup, Observer, ReadError, Record, Records, Replicable, Reporting, Reserve, Stats, Step,
@@ -21,7 +21,7 @@ use crate::backend::{
 /// unknown until they are read.
 const LOADED_COUNT_MAX: usize = 64;
 /// Maximum number of random samples remembered while their blocks are read.
-const DRAWS_KEPT_MAX: usize = 255;
+const PENDING_SAMPLES_MAX: usize = 255;
 /// Number of consecutive records from which a random one is chosen.
 const DRAW_COUNT: usize = 32;
 /// Number of records that [`Keyspace::clear`] examines immediately if it cannot simply empty the
@@ -42,21 +42,21 @@ impl LsmStorage {
     ) -> Result<Applied, Error> {
         self.now = now;
         check_size(mutation)?;
-        let Some(mut known) = self.known(token, mutation.key) else {
+        let Some(mut meta) = self.meta(token, mutation.key) else {
             return Err(Error::Busy(self.load(token, mutation.key)));
         };
-        let newest = known.map_or(self.state.floor, |known| known.version);
+        let newest = meta.map_or(self.state.floor, |meta| meta.version);
         if mutation.version <= newest {
             return Ok(Applied::Superseded);
         }
         self.check_space(mutation.value.map_or(DELETION_BYTES_MIN, |_| free_bytes_min))?;
-        if let Some(expired) = known.filter(|it| it.is_value() && it.is_expired(now))
+        if let Some(expired) = meta.filter(|it| it.is_value() && it.is_expired(now))
             && self.tombstones == Tombstones::Drop
         {
             self.expire(token, mutation.key, expired);
-            known = None;
+            meta = None;
         }
-        Ok(Applied::Won { replaced: self.merge(token, mutation, now, known) })
+        Ok(Applied::Won { replaced: self.merge(token, mutation, now, meta) })
     }
 }
 
@@ -64,24 +64,24 @@ impl Records for LsmStorage {
     fn get(&mut self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
         self.now = now;
         if self.resident.find(token, key).is_none() {
-            if let Some(place) = self.cache.touch(token, key, now) {
+            if let Some(slot) = self.cache.touch(token, key, now) {
                 self.counters.hit_count += 1;
-                return Lookup::Found(self.cache.record_at(place));
+                return Lookup::Found(self.cache.record_at(slot));
             }
-            if self.cache.kept(token, key).is_none() {
+            if self.cache.find_record(token, key).is_none() {
                 return Lookup::Unknown;
             }
         }
-        let known = self.known(token, key).expect("the key is loaded");
-        let is_live = known.is_some_and(|known| known.is_live(now));
+        let meta = self.meta(token, key).expect("the key is loaded");
+        let is_live = meta.is_some_and(|meta| meta.is_live(now));
         self.counters.hit_count += u64::from(is_live);
         self.counters.miss_count += u64::from(!is_live);
-        if let Some(known) = known.filter(RecordMeta::is_value)
+        if let Some(meta) = meta.filter(RecordMeta::is_value)
             && !is_live
             && self.tombstones == Tombstones::Drop
             && self.free_bytes >= DELETION_BYTES_MIN
         {
-            self.expire(token, key, known);
+            self.expire(token, key, meta);
         }
         self.resident.find(token, key).map_or(Lookup::Absent, |entry| lookup(entry, now))
     }
@@ -89,7 +89,7 @@ impl Records for LsmStorage {
     fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
         match self.resident.find(token, key) {
             Some(entry) => lookup(entry, now),
-            None => match self.cache.kept(token, key) {
+            None => match self.cache.find_record(token, key) {
                 Some(record) if record.expires_at.is_none_or(|at| at > now) => {
                     Lookup::Found(record)
                 }
@@ -120,10 +120,10 @@ impl Records for LsmStorage {
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
         self.now = now;
-        let mut unknown: Vec<Name> = Vec::new();
+        let mut unknown: Vec<LoadKey> = Vec::new();
         for (token, mutation) in mutations {
             check_size(mutation)?;
-            if self.known(*token, mutation.key).is_none() {
+            if self.meta(*token, mutation.key).is_none() {
                 unknown.push((*token, mutation.key.into()));
             }
         }
@@ -136,12 +136,12 @@ impl Records for LsmStorage {
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         for (token, mutation) in mutations {
-            let known = self.known(*token, mutation.key).expect("the key is loaded");
+            let meta = self.meta(*token, mutation.key).expect("the key is loaded");
             assert!(
-                known.is_none_or(|known| known.version < mutation.version),
+                meta.is_none_or(|meta| meta.version < mutation.version),
                 "the write is newer than the record"
             );
-            self.merge(*token, mutation, now, known);
+            self.merge(*token, mutation, now, meta);
         }
     }
 
@@ -159,7 +159,7 @@ impl Records for LsmStorage {
         let stored = read.map_err(|error| self.read_error(&error))?;
         self.counters.read_count += 1;
         self.pin(token, key, stored, 1);
-        Ok(self.loads.hold_now((token, key.into())))
+        Ok(self.loads.pinned_ticket((token, key.into())))
     }
 
     fn observe(&mut self, observer: Observer) -> Reporting {
@@ -174,9 +174,9 @@ impl Records for LsmStorage {
     fn release(&mut self, ticket: Ticket) {
         self.listings.forget(ticket);
         for (token, key) in self.loads.release(ticket).into_iter().flat_map(|it| it.pinned) {
-            let is_read = self.loads.is_read(token, &key);
-            if let Some(entry) = self.resident.unpin(token, &key, is_read) {
-                keep(&mut self.cache, token, &entry, self.now);
+            let is_being_read = self.loads.is_being_read(token, &key);
+            if let Some(entry) = self.resident.unpin(token, &key, is_being_read) {
+                put_record(&mut self.cache, token, &entry, self.now);
             }
         }
     }
@@ -234,8 +234,8 @@ impl Log for LsmStorage {
         while !self.has_failed && (self.is_writing || self.durable < self.appended) {
             self.must_sync = true;
             self.send_batch();
-            match self.done.recv() {
-                Ok(done) => self.on_done(done),
+            match self.completion.recv() {
+                Ok(completion) => self.on_completion(completion),
                 Err(_) => self.has_failed = true,
             }
         }
@@ -269,7 +269,7 @@ impl Log for LsmStorage {
 impl Replicable for LsmStorage {
     fn accepted(&mut self, token: Token, key: &[u8]) -> Accepted<'_> {
         let Some(entry) = self.resident.find(token, key) else {
-            return self.cache.kept(token, key).map_or(Accepted::Unknown, Accepted::Value);
+            return self.cache.find_record(token, key).map_or(Accepted::Unknown, Accepted::Value);
         };
         let Some(stored) = &entry.stored else { return Accepted::Nothing };
         let Some(mutation) = stored.mutation(&entry.key) else {
@@ -319,7 +319,7 @@ impl Replicable for LsmStorage {
             Step::Done(found) => found,
             Step::Loading(ticket) => return Step::Loading(ticket),
         };
-        found.retain(|it| wants(it.token, it.known().version));
+        found.retain(|it| wants(it.token, it.meta().version));
         let missing = Self::without_values(&found);
         if !missing.is_empty() {
             let ticket = self.read_all(missing);
@@ -337,24 +337,24 @@ impl Replicable for LsmStorage {
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
-        let (found, next) = self.scan_or_note(span, budget);
-        found.iter().for_each(|it| visit(it.token, it.known().version));
+        let (found, next) = self.scan_blocking(span, budget);
+        found.iter().for_each(|it| visit(it.token, it.meta().version));
         next
     }
 
     fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
-        let (found, next) = self.scan_or_note(Stretch { first, last }, budget);
-        found.iter().for_each(|it| self.replace(it.token, it.key(), Some(it.known()), None));
+        let (found, next) = self.scan_blocking(Stretch { first, last }, budget);
+        found.iter().for_each(|it| self.replace(it.token, it.key(), Some(it.meta()), None));
         self.fetch_ahead(next, budget);
         next
     }
 
     fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
-        let (found, next) = self.scan_or_note(Stretch { first: from, last: Token::MAX }, budget);
+        let (found, next) = self.scan_blocking(Stretch { first: from, last: Token::MAX }, budget);
         for it in &found {
-            let known = it.known();
-            if !known.is_value() && known.version <= through {
-                self.replace(it.token, it.key(), Some(known), None);
+            let meta = it.meta();
+            if !meta.is_value() && meta.version <= through {
+                self.replace(it.token, it.key(), Some(meta), None);
             }
         }
         self.fetch_ahead(next, budget);
@@ -383,7 +383,7 @@ impl Keyspace for LsmStorage {
             Step::Done(found) => found,
             Step::Loading(ticket) => return Step::Loading(ticket),
         };
-        found.iter().filter(|it| it.known().is_live(now)).for_each(|it| visit(entry(it)));
+        found.iter().filter(|it| it.meta().is_live(now)).for_each(|it| visit(entry(it)));
         Step::Done(next)
     }
 
@@ -413,9 +413,9 @@ impl Keyspace for LsmStorage {
         let mut collected = 0;
         for it in &found {
             // The in-memory state may be newer than the tree.
-            let known = self.known(it.token, it.key()).unwrap_or_else(|| Some(it.known()));
-            if known.is_some_and(|known| known == it.known()) {
-                self.expire(it.token, it.key(), it.known());
+            let meta = self.meta(it.token, it.key()).unwrap_or_else(|| Some(it.meta()));
+            if meta.is_some_and(|meta| meta == it.meta()) {
+                self.expire(it.token, it.key(), it.meta());
                 collected += 1;
             }
         }
@@ -438,19 +438,19 @@ impl Keyspace for LsmStorage {
         let (mut found, next) = match self.scan_cached(draw.from, DRAW_COUNT) {
             Step::Done(found) => found,
             Step::Loading(ticket) => {
-                self.keep_draw(draw);
+                self.remember_draw(draw);
                 return Step::Loading(ticket);
             }
         };
         let examined = draw.examined + found.len() as u64;
-        found.retain(|it| it.known().is_live(now));
+        found.retain(|it| it.meta().is_live(now));
         if found.is_empty() {
             if examined > key_count + tombstone_count {
                 return Step::Done(None);
             }
             // Wrap around to the start of the range.
             let from = next.unwrap_or_else(|| self.range.first());
-            self.keep_draw(Draw { from, examined: examined.max(draw.examined + 1) });
+            self.remember_draw(Draw { from, examined: examined.max(draw.examined + 1) });
             return Step::Loading(self.fetch_blocks(from, DRAW_COUNT));
         }
         let drawn = found.swap_remove(self.rng.usize(..found.len()));
@@ -463,8 +463,8 @@ impl Keyspace for LsmStorage {
         };
         // A record that had to be loaded for this call has not been accessed for a long time.
         let is_written = entry.written_at > LogPosition::default();
-        let long = Duration::from_secs(u64::from(crate::table::STAMP_AGE_MAX));
-        let idle = if is_written { Duration::ZERO } else { long };
+        let idle_max = Duration::from_secs(u64::from(crate::table::STAMP_AGE_MAX));
+        let idle = if is_written { Duration::ZERO } else { idle_max };
         matches!(lookup(entry, now), Lookup::Found(_)).then_some(idle)
     }
 
@@ -473,9 +473,9 @@ impl Keyspace for LsmStorage {
     }
 
     fn record_bytes(&self, token: Token, key: &[u8], now: WallTime) -> Option<u64> {
-        let known = self.known(token, key)??;
+        let meta = self.meta(token, key)??;
         let cached = self.cache.record_bytes(token, key, now).unwrap_or(0);
-        known.is_live(now).then(|| cached.max(known.payload_bytes()))
+        meta.is_live(now).then(|| cached.max(meta.payload_bytes()))
     }
 
     fn clear(&mut self, version: Version) -> Result<(), Error> {
@@ -486,13 +486,13 @@ impl Keyspace for LsmStorage {
         let state = &mut self.state;
         state.floor = state.floor.max(version);
         state.cleared = version;
-        self.cache.forget_all();
+        self.cache.remove_all();
         if version < state.version_max {
             state.is_sweeping = true;
             self.clearing_from = Some(self.range.first());
             self.cleared_at = self.append();
-            for (token, key, known) in self.resident.up_to(version) {
-                self.replace(token, &key, Some(known), None);
+            for (token, key, meta) in self.resident.up_to(version) {
+                self.replace(token, &key, Some(meta), None);
             }
             self.continue_clearing(CLEARED_PER_CALL);
             return Ok(());
@@ -501,10 +501,10 @@ impl Keyspace for LsmStorage {
         (self.clearing_from, self.wiped) = (None, version);
         state.is_sweeping = false;
         self.pending = Pending::new(&self.trees);
-        let mut begun = Box::new(self.trees.database.batch());
-        let begun_state = StoreState { is_clearing: true, ..self.state };
-        begun.insert(&self.trees.state, record::STATE_KEY, begun_state.encode());
-        self.pending.before = Some(Job::Clear { begun });
+        let mut intent = Box::new(self.trees.database.batch());
+        let intent_state = StoreState { is_clearing: true, ..self.state };
+        intent.insert(&self.trees.state, record::STATE_KEY, intent_state.encode());
+        self.pending.before = Some(Job::Clear { intent });
         // The clear gets its own position, whether or not the discarded batch had one.
         self.cleared_at = self.append();
         self.resident.clear(self.cleared_at);
@@ -543,14 +543,14 @@ impl Keyspace for LsmStorage {
 }
 
 impl LsmStorage {
-    fn keep_draw(&mut self, draw: Draw) {
-        self.draws.truncate(DRAWS_KEPT_MAX);
+    fn remember_draw(&mut self, draw: Draw) {
+        self.draws.truncate(PENDING_SAMPLES_MAX);
         self.draws.push_front(draw);
     }
 
     /// Starts reading the keys that are not being read already, and returns a ticket for all of
     /// them.
-    fn read_all(&mut self, names: Vec<Name>) -> Ticket {
+    fn read_all(&mut self, names: Vec<LoadKey>) -> Ticket {
         let (ticket, new) = self.loads.wait_for(names);
         for (token, key) in new {
             let tree_key = record::tree_key(&self.token_key, token, &key);
@@ -582,15 +582,15 @@ impl LsmStorage {
 
     /// Makes a record that was read resident, with `count` pins. A cleared record counts as absent.
     fn pin(&mut self, token: Token, key: &[u8], stored: Option<Stored>, count: u32) {
-        let known = stored.as_ref().map(|stored| stored.known(key.len()));
-        let removed = known.filter(|known| known.version <= self.state.cleared);
-        if let Some(known) = removed.filter(|known| known.version > self.wiped)
+        let meta = stored.as_ref().map(|stored| stored.meta(key.len()));
+        let removed = meta.filter(|meta| meta.version <= self.state.cleared);
+        if let Some(meta) = removed.filter(|meta| meta.version > self.wiped)
             && self.clearing_from.is_some()
             && self.resident.find(token, key).is_none()
         {
             // Remove the cleared record now, so that its replacement inherits neither its counts
             // nor its expiry.
-            self.replace(token, key, Some(known), None);
+            self.replace(token, key, Some(meta), None);
         }
         self.resident.pin(token, key, stored.filter(|_| removed.is_none()), count);
     }
@@ -600,12 +600,12 @@ impl LsmStorage {
         let Some(from) = self.clearing_from else { return };
         let cleared = self.state.cleared;
         let scanned = self.scan_raw(Stretch { first: from, last: Token::MAX }, budget);
-        let Ok((found, next)) = scanned.inspect_err(|error| self.note_damage(error)) else {
+        let Ok((found, next)) = scanned.inspect_err(|error| self.report_damage(error)) else {
             self.clearing_from = None;
             return;
         };
-        for it in found.iter().filter(|it| it.known().version <= cleared) {
-            self.replace(it.token, it.key(), Some(it.known()), None);
+        for it in found.iter().filter(|it| it.meta().version <= cleared) {
+            self.replace(it.token, it.key(), Some(it.meta()), None);
         }
         self.clearing_from = next;
         self.fetch_ahead(next, budget);
@@ -617,14 +617,14 @@ impl LsmStorage {
 
     /// Runs a scan step for a caller that cannot wait. An error is counted as damage, because the
     /// scan is then incomplete.
-    fn scan_or_note(&self, span: Stretch, budget: usize) -> (Vec<ScannedRecord>, Option<Token>) {
+    fn scan_blocking(&self, span: Stretch, budget: usize) -> (Vec<ScannedRecord>, Option<Token>) {
         self.scan(span, budget).unwrap_or_else(|error| {
-            self.note_damage(&error);
+            self.report_damage(&error);
             (Vec::new(), None)
         })
     }
 
-    fn note_damage(&self, error: &fjall::Error) {
+    fn report_damage(&self, error: &fjall::Error) {
         tracing::error!(directory = %self.directory.display(), %error, "cannot read records during a scan");
         self.counters.damaged_count.set(self.counters.damaged_count.get() + 1);
     }
@@ -639,6 +639,6 @@ fn lookup(entry: &Resident, now: WallTime) -> Lookup<'_> {
 }
 
 fn entry(found: &ScannedRecord) -> Entry<'_> {
-    let RecordMeta { version, expires_at, .. } = found.known();
+    let RecordMeta { version, expires_at, .. } = found.meta();
     Entry { token: found.token, key: found.key(), version, expires_at }
 }

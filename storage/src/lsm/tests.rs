@@ -37,9 +37,9 @@ fn open(directory: &TempDir, tombstones: Tombstones) -> Box<dyn Storage> {
 fn lsm_satisfies_the_contract() {
     let registry = Registry::new();
     let directories = std::cell::RefCell::new(Vec::new());
-    contract::check(&|asked| {
+    contract::check(&|requested| {
         let directory = tempfile::tempdir().expect("a temporary directory can be created");
-        let options = options(directory.path(), Durability::None, asked);
+        let options = options(directory.path(), Durability::None, requested);
         directories.borrow_mut().push(directory);
         registry.open("lsm", &options).expect("the directory is empty")
     });
@@ -91,10 +91,10 @@ fn crash(directory: &TempDir) -> TempDir {
         found.expect("find is there").stdout
     };
     let copy = |_| {
-        let (left, before) = (tempfile::tempdir().ok()?, listing());
+        let (image, before) = (tempfile::tempdir().ok()?, listing());
         let mut cp = Command::new("cp");
-        let copied = cp.args(["-r", "--sparse=always"]).args([&from, left.path()]).status();
-        (copied.expect("cp is there").success() && listing() == before).then_some(left)
+        let copied = cp.args(["-r", "--sparse=always"]).args([&from, image.path()]).status();
+        (copied.expect("cp is there").success() && listing() == before).then_some(image)
     };
     (0..100).find_map(copy).expect("the files come to rest")
 }
@@ -115,8 +115,8 @@ fn crash_keeps_durable_records_counts_and_marks() {
     wait_until_durable(&mut *store);
     // This write is not durable, and may or may not survive.
     set(&mut *store, b"late", b"v", 303);
-    let left = crash(&directory);
-    let mut after = open(&left, Tombstones::Drop);
+    let image = crash(&directory);
+    let mut after = open(&image, Tombstones::Drop);
     assert_eq!((after.promised(), after.floor()), (version(400), version(302)));
     assert!(after.version_max() >= version(302));
     assert_eq!(value_of(&mut *after, b"large", START), Some(large));
@@ -140,8 +140,8 @@ fn flush_survives_a_crash_at_any_point() {
     set(&mut *store, b"new", b"v", 201);
     store.turn(gridkv_cluster::Instant::ZERO);
     for _ in 0..5 {
-        let left = crash(&directory);
-        let mut after = open(&left, Tombstones::Drop);
+        let image = crash(&directory);
+        let mut after = open(&image, Tombstones::Drop);
         let keys = contract::scan_all(&mut *after, 100, START).len() as u64;
         assert_eq!(keys, after.stats().key_count);
         // The crash may come before the clear started on disk, after it, or after the subsequent
@@ -266,8 +266,8 @@ fn collected_record_leaves_nothing_below_the_floor() {
 #[test]
 fn idle_store_has_no_io_in_flight() {
     let directory = tempfile::tempdir().unwrap();
-    let asked = contract::options(Tombstones::Drop);
-    let options = options(directory.path(), Durability::None, &asked);
+    let requested = contract::options(Tombstones::Drop);
+    let options = options(directory.path(), Durability::None, &requested);
     let io = options.disk.as_ref().unwrap().io.clone();
     let disk = options.disk.as_ref().unwrap();
     let mut store = LsmStorage::open(&options, disk, Readers::start().unwrap()).unwrap();

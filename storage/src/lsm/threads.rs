@@ -91,9 +91,9 @@ impl Trees {
                 .filter_block_pinning_policy(PinningPolicy::all(false))
                 .index_block_pinning_policy(PinningPolicy::all(false))
         };
-        let apart = || options().with_kv_separation(Some(KvSeparationOptions::default()));
+        let separated = || options().with_kv_separation(Some(KvSeparationOptions::default()));
         let records = database.keyspace("records", options)?;
-        let values = database.keyspace("values", apart)?;
+        let values = database.keyspace("values", separated)?;
         let expiries = database.keyspace("expiries", options)?;
         let names = database.keyspace("names", options)?;
         let state = database.keyspace("state", options)?;
@@ -160,9 +160,9 @@ impl Trees {
         for tree in self.all() {
             tree.rotate_memtable()?;
         }
-        let until = Instant::now() + FLUSH_TIME_MAX;
+        let deadline = Instant::now() + FLUSH_TIME_MAX;
         let is_flushed = || self.all().iter().all(|tree| tree.sealed_memtable_count() == 0);
-        while !is_flushed() && Instant::now() < until {
+        while !is_flushed() && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(10));
         }
         Ok(())
@@ -176,7 +176,7 @@ impl Trees {
             Stored::read(record, key).map(Some).map_err(|_| damaged())
         };
         let found = stored(self.records.get(tree_key)?)?;
-        if found.as_ref().is_none_or(|it| !it.known(0).is_separated()) {
+        if found.as_ref().is_none_or(|it| !it.meta(0).is_separated()) {
             return Ok(found);
         }
         // Read the record and its value from one snapshot.
@@ -184,7 +184,7 @@ impl Trees {
         let Some(mut found) = stored(snapshot.get(&self.records, tree_key)?)? else {
             return Ok(None);
         };
-        if found.known(0).is_separated() {
+        if found.meta(0).is_separated() {
             found.value = Some(snapshot.get(&self.values, tree_key)?.ok_or_else(damaged)?);
         }
         Ok(Some(found))
@@ -198,9 +198,9 @@ pub(super) fn damaged() -> fjall::Error {
 
 /// Runs a call into fjall and converts a panic into an error, so that the store waiting for this
 /// thread is notified.
-fn caught<T>(work: impl FnOnce() -> fjall::Result<T>) -> fjall::Result<T> {
-    let ended = catch_unwind(AssertUnwindSafe(work));
-    ended.unwrap_or_else(|_| Err(io::Error::other("fjall panicked").into()))
+fn catch_panic<T>(work: impl FnOnce() -> fjall::Result<T>) -> fjall::Result<T> {
+    let outcome = catch_unwind(AssertUnwindSafe(work));
+    outcome.unwrap_or_else(|_| Err(io::Error::other("fjall panicked").into()))
 }
 
 /// Allows a thread spawned by a pinned core to run on all CPUs of the process.
@@ -225,9 +225,9 @@ pub(super) enum Job {
     /// Writes a batch, after which the tree has all writes up to `through`. If the memtables then
     /// exceed `memtable_bytes_max`, they are flushed before the next batch.
     Write { batch: Box<OwnedWriteBatch>, through: LogPosition, sync: Sync, memtable_bytes_max: u64 },
-    /// Removes all records. `begun` is written first to record the intent, in case the process
+    /// Removes all records. `intent` is written first to record the intent, in case the process
     /// exits during the operation.
-    Clear { begun: Box<OwnedWriteBatch> },
+    Clear { intent: Box<OwnedWriteBatch> },
     /// Makes everything durable.
     Sync,
 }
@@ -282,14 +282,14 @@ pub(super) enum Completion {
 /// Sends completions back to a core and wakes it.
 #[derive(Clone)]
 pub(super) struct ReplySender {
-    pub(super) done: mpsc::Sender<Completion>,
+    pub(super) completion: mpsc::Sender<Completion>,
     pub(super) wakeup_sender: Option<WakeupSender>,
 }
 
 impl ReplySender {
-    fn send(&self, done: Completion) {
+    fn send(&self, completion: Completion) {
         // The send fails only if the store was dropped.
-        let _ = self.done.send(done);
+        let _ = self.completion.send(completion);
         if let Some(wakeup_sender) = &self.wakeup_sender {
             wakeup_sender.wake();
         }
@@ -304,12 +304,12 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn start(trees: Trees, replies: ReplySender) -> io::Result<Self> {
-        let (jobs, received) = crossbeam_channel::unbounded();
+        let (jobs, receiver) = crossbeam_channel::unbounded();
         let thread = thread::Builder::new().name("lsm-write".to_owned()).spawn(move || {
             reset_affinity();
             let reclaimed = (LogPosition::default(), None);
             let (written, due_at, space) = (LogPosition::default(), None, None);
-            Writing { trees, replies, written, due_at, space, reclaimed }.run(&received);
+            WriterState { trees, replies, written, due_at, space, reclaimed }.run(&receiver);
         })?;
         Ok(Self { jobs: Some(jobs), thread: Some(thread) })
     }
@@ -331,7 +331,7 @@ impl Writer {
 }
 
 /// The state of a writer thread.
-struct Writing {
+struct WriterState {
     trees: Trees,
     replies: ReplySender,
     written: LogPosition,
@@ -343,16 +343,16 @@ struct Writing {
     reclaimed: (LogPosition, Option<Instant>),
 }
 
-impl Writing {
+impl WriterState {
     fn run(mut self, jobs: &Receiver<Job>) {
         loop {
             let job = match self.due_at {
                 None => jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
                 Some(at) => jobs.recv_deadline(at),
             };
-            let done = match job {
-                Ok(job) => caught(|| self.execute(job)),
-                Err(RecvTimeoutError::Timeout) => caught(|| self.sync(false)),
+            let completion = match job {
+                Ok(job) => catch_panic(|| self.execute(job)),
+                Err(RecvTimeoutError::Timeout) => catch_panic(|| self.sync(false)),
                 Err(RecvTimeoutError::Disconnected) => {
                     if let Err(error) = self.trees.database.persist(PersistMode::SyncAll) {
                         tracing::error!(%error, "cannot sync an LSM store at shutdown; its last writes may be lost");
@@ -360,7 +360,7 @@ impl Writing {
                     return;
                 }
             };
-            if let Err(error) = done {
+            if let Err(error) = completion {
                 tracing::error!(%error, "the LSM writer failed; the store accepts no more writes");
                 return self.replies.send(Completion::Failed(error));
             }
@@ -370,7 +370,7 @@ impl Writing {
     fn execute(&mut self, job: Job) -> fjall::Result<()> {
         match job {
             Job::Write { batch, through, sync, memtable_bytes_max } => {
-                let begun_at = Instant::now();
+                let started_at = Instant::now();
                 let mode =
                     if sync == Sync::Now { PersistMode::SyncData } else { PersistMode::Buffer };
                 batch.durability(Some(mode)).commit()?;
@@ -378,18 +378,18 @@ impl Writing {
                 match sync {
                     Sync::Now => self.due_at = None,
                     Sync::Within(time) => {
-                        self.due_at.get_or_insert(begun_at + time);
+                        self.due_at.get_or_insert(started_at + time);
                     }
                     Sync::Deferred => {}
                 }
-                self.report_written(sync == Sync::Now, true, begun_at);
+                self.report_written(sync == Sync::Now, true, started_at);
                 if self.trees.database.write_buffer_size() > memtable_bytes_max {
                     self.trees.flush()?;
                 }
                 Ok(())
             }
-            Job::Clear { begun } => {
-                begun.durability(Some(PersistMode::SyncData)).commit()?;
+            Job::Clear { intent } => {
+                intent.durability(Some(PersistMode::SyncData)).commit()?;
                 self.trees.clear()
             }
             Job::Sync => self.sync(true),
@@ -397,16 +397,16 @@ impl Writing {
     }
 
     fn sync(&mut self, is_job: bool) -> fjall::Result<()> {
-        let begun_at = Instant::now();
+        let started_at = Instant::now();
         self.trees.database.persist(PersistMode::SyncData)?;
         self.due_at = None;
-        self.report_written(true, is_job, begun_at);
+        self.report_written(true, is_job, started_at);
         Ok(())
     }
 
-    fn report_written(&mut self, is_durable: bool, is_job: bool, begun_at: Instant) {
+    fn report_written(&mut self, is_durable: bool, is_job: bool, started_at: Instant) {
         let now = Instant::now();
-        let nanos = u64::try_from((now - begun_at).as_nanos()).unwrap_or(u64::MAX);
+        let nanos = u64::try_from((now - started_at).as_nanos()).unwrap_or(u64::MAX);
         let free_bytes = match self.space {
             Some((at, free_bytes)) if now - at < SPACE_CHECK_INTERVAL => free_bytes,
             _ => {
@@ -434,7 +434,7 @@ impl Writing {
         {
             return free_bytes;
         }
-        if let Err(error) = caught(|| self.trees.reclaim(free_bytes)) {
+        if let Err(error) = catch_panic(|| self.trees.reclaim(free_bytes)) {
             tracing::warn!(%error, "cannot reclaim the space of deleted records");
         }
         self.reclaimed = (self.written, Some(Instant::now()));
@@ -448,21 +448,22 @@ pub(super) struct Readers(Sender<(ReadRequest, Trees, ReplySender)>);
 
 impl Readers {
     pub(super) fn start() -> io::Result<Self> {
-        let (wants, received) = crossbeam_channel::unbounded::<(ReadRequest, Trees, ReplySender)>();
+        let (requests, receiver) =
+            crossbeam_channel::unbounded::<(ReadRequest, Trees, ReplySender)>();
         for _ in 0..READER_COUNT {
-            let received = received.clone();
+            let receiver = receiver.clone();
             thread::Builder::new().name("lsm-read".to_owned()).spawn(move || {
                 reset_affinity();
-                while let Ok((request, trees, replies)) = received.recv() {
-                    let done = fetch(&trees, request);
+                while let Ok((request, trees, replies)) = receiver.recv() {
+                    let completion = fetch(&trees, request);
                     // Drop the trees before replying, because the store may close the database as
                     // soon as it has the reply.
                     drop(trees);
-                    replies.send(done);
+                    replies.send(completion);
                 }
             })?;
         }
-        Ok(Self(wants))
+        Ok(Self(requests))
     }
 
     pub(super) fn send(&self, request: ReadRequest, trees: &Trees, replies: &ReplySender) {
@@ -475,16 +476,16 @@ impl Readers {
 fn fetch(trees: &Trees, request: ReadRequest) -> Completion {
     match request {
         ReadRequest::Record { token, key, tree_key } => {
-            Completion::Read { token, key, result: caught(|| trees.read(&tree_key)) }
+            Completion::Read { token, key, result: catch_panic(|| trees.read(&tree_key)) }
         }
         ReadRequest::Blocks { from, count, ticket } => {
             let from = from.0.to_be_bytes().to_vec();
             let mut blocks = trees.records.range(from..).take(count);
-            let result = caught(|| blocks.try_for_each(|record| record.key().map(drop)));
+            let result = catch_panic(|| blocks.try_for_each(|record| record.key().map(drop)));
             Completion::Cached { ticket, result }
         }
         ReadRequest::Names { query, ticket } => {
-            Completion::Listed { ticket, result: caught(|| query.read(trees)) }
+            Completion::Listed { ticket, result: catch_panic(|| query.read(trees)) }
         }
     }
 }

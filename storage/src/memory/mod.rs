@@ -51,7 +51,7 @@ const TRIMMED_PER_CALL: usize = 256;
 /// Number of sampling attempts in [`Keyspace::random`] before it falls back to a linear search.
 const DRAW_COUNT_MAX: usize = 64;
 /// A record cached for another store may use at most the memory limit divided by this.
-const KEPT_SHARE: u64 = 16;
+const CACHED_SHARE: u64 = 16;
 /// Number of slots that [`Keyspace::random`] searches linearly.
 const RANDOM_SEARCH_SLOTS: usize = 4_096;
 
@@ -113,29 +113,29 @@ impl MemoryStorage {
 
     /// Returns the slot of the key's live record.
     fn find_live(&self, token: Token, key: &[u8], now: WallTime) -> Option<SlotRef> {
-        self.table.find(token, key).filter(|place| is_live(self.table.item(*place), now))
+        self.table.find(token, key).filter(|slot| is_live(self.table.item(*slot), now))
     }
 
-    /// Reclaims an expired record by freeing its value or the whole item. Invalidates `place`.
-    fn expire(&mut self, place: SlotRef) {
-        self.note_removal(place, RemovalCause::Expired);
+    /// Reclaims an expired record by freeing its value or the whole item. Invalidates `slot`.
+    fn expire(&mut self, slot: SlotRef) {
+        self.record_removal(slot, RemovalCause::Expired);
         match self.tombstones {
-            Tombstones::Keep => self.table.free_value(place),
+            Tombstones::Keep => self.table.free_value(slot),
             Tombstones::Drop => {
-                self.floor = self.floor.max(self.table.item(place).version());
-                self.table.remove(place);
+                self.floor = self.floor.max(self.table.item(slot).version());
+                self.table.remove(slot);
             }
         }
     }
 
     /// Counts and reports a value that is about to be expired or evicted.
-    fn note_removal(&mut self, place: SlotRef, cause: RemovalCause) {
+    fn record_removal(&mut self, slot: SlotRef, cause: RemovalCause) {
         match cause {
             RemovalCause::Expired => self.counters.expired_count += 1,
             RemovalCause::Evicted => self.counters.evicted_count += 1,
         }
         if let Some(observer) = &self.observer {
-            let Entry { token, key, .. } = self.entry(place);
+            let Entry { token, key, .. } = self.entry(slot);
             observer(StoreEvent::Removed { token, key: Some(key), cause });
         }
     }
@@ -167,16 +167,16 @@ impl MemoryStorage {
     }
 
     /// Applies a deletion that has passed the version check.
-    fn apply_deletion(&mut self, token: Token, mutation: &Mutation<'_>, place: Option<SlotRef>) {
-        match (self.tombstones, place) {
-            (Tombstones::Keep, Some(place)) => {
-                self.table.overwrite(place, mutation);
+    fn apply_deletion(&mut self, token: Token, mutation: &Mutation<'_>, slot: Option<SlotRef>) {
+        match (self.tombstones, slot) {
+            (Tombstones::Keep, Some(slot)) => {
+                self.table.overwrite(slot, mutation);
             }
             (Tombstones::Keep, None) => self.table.insert(token, mutation, 0),
-            (Tombstones::Drop, place) => {
+            (Tombstones::Drop, slot) => {
                 self.floor = self.floor.max(mutation.version);
-                if let Some(place) = place {
-                    self.table.remove(place);
+                if let Some(slot) = slot {
+                    self.table.remove(slot);
                 }
             }
         }
@@ -187,13 +187,13 @@ impl MemoryStorage {
         &mut self,
         token: Token,
         mutation: &Mutation<'_>,
-        place: Option<SlotRef>,
+        slot: Option<SlotRef>,
         now: WallTime,
     ) -> Result<(), Error> {
-        let place = self.reserve_memory(token, mutation, place, now)?;
-        if let Some(place) = place {
-            let place = self.table.overwrite(place, mutation);
-            self.table.set_stamp(place, stamp_at(now));
+        let slot = self.reserve_memory(token, mutation, slot, now)?;
+        if let Some(slot) = slot {
+            let slot = self.table.overwrite(slot, mutation);
+            self.table.set_stamp(slot, stamp_at(now));
         } else {
             self.table.insert(token, mutation, stamp_at(now));
             if let Some(lfu) = &mut self.lfu {
@@ -223,21 +223,21 @@ impl MemoryStorage {
         self.range.token_at(next)
     }
 
-    fn entry(&self, place: SlotRef) -> Entry<'_> {
-        let item = self.table.item(place);
+    fn entry(&self, slot: SlotRef) -> Entry<'_> {
+        let item = self.table.item(slot);
         entry(self.table.token_of(item), item)
     }
 
-    fn random_place(&mut self, now: WallTime) -> Option<SlotRef> {
+    fn random_slot(&mut self, now: WallTime) -> Option<SlotRef> {
         for _ in 0..DRAW_COUNT_MAX {
-            if let Some(place) = self.draw()
-                && is_live(self.table.item(place), now)
+            if let Some(slot) = self.draw()
+                && is_live(self.table.item(slot), now)
             {
-                return Some(place);
+                return Some(slot);
             }
         }
         let (segment, bucket) = (self.rng.u64(..), self.rng.usize(..));
-        self.table.first_place(segment, bucket, RANDOM_SEARCH_SLOTS, |item| is_live(item, now))
+        self.table.find_first(segment, bucket, RANDOM_SEARCH_SLOTS, |item| is_live(item, now))
     }
 
     /// Samples a few random slots and returns an item if one is occupied.
@@ -254,47 +254,47 @@ impl MemoryStorage {
         if let Some(lfu) = &mut self.lfu {
             lfu.sketch.record(token);
         }
-        let place = self.find_live(token, key, now)?;
-        self.table.set_stamp(place, stamp_at(now));
-        Some(place)
+        let slot = self.find_live(token, key, now)?;
+        self.table.set_stamp(slot, stamp_at(now));
+        Some(slot)
     }
 
     /// Returns the key's record, even if it has expired. Has no side effects.
-    pub(crate) fn kept(&self, token: Token, key: &[u8]) -> Option<Record<'_>> {
-        let place = self.table.find(token, key)?;
-        Some(record(self.table.item(place)))
+    pub(crate) fn find_record(&self, token: Token, key: &[u8]) -> Option<Record<'_>> {
+        let slot = self.table.find(token, key)?;
+        Some(record(self.table.item(slot)))
     }
 
     #[inline]
-    pub(crate) fn record_at(&self, place: SlotRef) -> Record<'_> {
-        record(self.table.item(place))
+    pub(crate) fn record_at(&self, slot: SlotRef) -> Record<'_> {
+        record(self.table.item(slot))
     }
 
     /// Caches a key's newest record, unless it is too large or does not fit.
-    pub(crate) fn keep(&mut self, token: Token, mutation: &Mutation<'_>, now: WallTime) {
+    pub(crate) fn put_record(&mut self, token: Token, mutation: &Mutation<'_>, now: WallTime) {
         self.reclaim(RECLAIMED_PER_WRITE);
-        let place = self.table.find(token, mutation.key);
-        let share = self.memory_bytes_max.map_or(u64::MAX, |bytes| bytes / KEPT_SHARE);
+        let slot = self.table.find(token, mutation.key);
+        let share = self.memory_bytes_max.map_or(u64::MAX, |bytes| bytes / CACHED_SHARE);
         let is_large = Table::item_bytes(mutation) > share;
-        if is_large || self.apply_value(token, mutation, place, now).is_err() {
+        if is_large || self.apply_value(token, mutation, slot, now).is_err() {
             self.forget(token, mutation.key);
         }
     }
 
     /// Drops the record of a key.
     pub(crate) fn forget(&mut self, token: Token, key: &[u8]) {
-        if let Some(place) = self.table.find(token, key) {
-            self.table.remove(place);
+        if let Some(slot) = self.table.find(token, key) {
+            self.table.remove(slot);
         }
     }
 
     /// Returns the key of a record with this token, if any.
     pub(crate) fn key_of_token(&self, token: Token) -> Option<&[u8]> {
-        self.table.find_token(token).map(|place| self.table.item(place).key())
+        self.table.find_token(token).map(|slot| self.table.item(slot).key())
     }
 
     /// Drops all records.
-    pub(crate) fn forget_all(&mut self) {
+    pub(crate) fn remove_all(&mut self) {
         let teardown = self.table.clear(Version::MAX);
         if !teardown.is_empty() {
             self.teardowns.push_back(teardown);
@@ -349,7 +349,7 @@ impl Records for MemoryStorage {
             lfu.sketch.record(token);
         }
         let found = self.table.find(token, key);
-        let Some(place) = found.filter(|place| is_live(self.table.item(*place), now)) else {
+        let Some(slot) = found.filter(|slot| is_live(self.table.item(*slot), now)) else {
             self.counters.miss_count += 1;
             if self.tombstones == Tombstones::Drop
                 && let Some(expired) = found
@@ -359,13 +359,13 @@ impl Records for MemoryStorage {
             return Lookup::Absent;
         };
         self.counters.hit_count += 1;
-        self.table.set_stamp(place, stamp_at(now));
-        Lookup::Found(record(self.table.item(place)))
+        self.table.set_stamp(slot, stamp_at(now));
+        Lookup::Found(record(self.table.item(slot)))
     }
 
     fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
         self.find_live(token, key, now)
-            .map_or(Lookup::Absent, |place| Lookup::Found(record(self.table.item(place))))
+            .map_or(Lookup::Absent, |slot| Lookup::Found(record(self.table.item(slot))))
     }
 
     fn apply(
@@ -376,25 +376,25 @@ impl Records for MemoryStorage {
     ) -> Result<Applied, Error> {
         check_size(mutation)?;
         self.reclaim(RECLAIMED_PER_WRITE);
-        let mut place = self.table.find(token, mutation.key);
-        let is_kept = self.tombstones == Tombstones::Keep;
-        if !is_kept
-            && let Some(expired) = place.filter(|place| is_expired(self.table.item(*place), now))
+        let mut slot = self.table.find(token, mutation.key);
+        let keeps_dead = self.tombstones == Tombstones::Keep;
+        if !keeps_dead
+            && let Some(expired) = slot.filter(|slot| is_expired(self.table.item(*slot), now))
         {
             self.expire(expired);
-            place = self.table.find(token, mutation.key);
+            slot = self.table.find(token, mutation.key);
         }
-        let known = place.map_or(self.floor, |place| self.table.item(place).version());
-        if mutation.version <= known {
+        let current = slot.map_or(self.floor, |slot| self.table.item(slot).version());
+        if mutation.version <= current {
             return Ok(Applied::Superseded);
         }
-        let replaced = place.is_some_and(|place| is_live(self.table.item(place), now));
+        let replaced = slot.is_some_and(|slot| is_live(self.table.item(slot), now));
         let is_dead = mutation.expires_at.is_some_and(|expires_at| expires_at <= now);
-        if mutation.value.is_none() || (is_dead && !is_kept) {
-            if is_kept && place.is_none() {
+        if mutation.value.is_none() || (is_dead && !keeps_dead) {
+            if keeps_dead && slot.is_none() {
                 self.check_new_tombstone(mutation)?;
             }
-            self.apply_deletion(token, mutation, place);
+            self.apply_deletion(token, mutation, slot);
         } else {
             if let Some(lfu) = &mut self.lfu
                 // A write that fills a cache miss was already counted by the lookup.
@@ -402,8 +402,8 @@ impl Records for MemoryStorage {
             {
                 lfu.sketch.record(token);
             }
-            self.apply_value(token, mutation, place, now)
-                .map_err(|refusal| self.wait_for_space(refusal, &[token], now))?;
+            self.apply_value(token, mutation, slot, now)
+                .map_err(|error| self.wait_for_space(error, &[token], now))?;
         }
         Ok(Applied::Won { replaced })
     }
@@ -435,9 +435,9 @@ impl Records for MemoryStorage {
         patch: Patch<'_>,
         now: WallTime,
     ) -> Option<Record<'_>> {
-        let place = self.touch(token, key, now).filter(|_| patch.value_len <= VALUE_LEN_MAX)?;
-        assert!(patch.version > self.table.item(place).version(), "a patch is the newest write");
-        self.table.patch(place, patch).then(|| record(self.table.item(place)))
+        let slot = self.touch(token, key, now).filter(|_| patch.value_len <= VALUE_LEN_MAX)?;
+        assert!(patch.version > self.table.item(slot).version(), "a patch is the newest write");
+        self.table.patch(slot, patch).then(|| record(self.table.item(slot)))
     }
 
     fn admit(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) -> Result<(), Error> {
@@ -449,7 +449,7 @@ impl Records for MemoryStorage {
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         // Admission has freed memory for all mutations, as far as it can be computed in advance.
-        let bound = self.memory_bytes_max.take();
+        let saved_limit = self.memory_bytes_max.take();
         for (token, mutation) in mutations {
             let applied = self.apply(*token, mutation, now);
             assert!(
@@ -457,7 +457,7 @@ impl Records for MemoryStorage {
                 "an admitted write must be applied: {applied:?}"
             );
         }
-        self.memory_bytes_max = bound;
+        self.memory_bytes_max = saved_limit;
     }
 
     #[inline]
@@ -488,8 +488,8 @@ impl Log for MemoryStorage {
 
 impl Replicable for MemoryStorage {
     fn accepted(&mut self, token: Token, key: &[u8]) -> Accepted<'_> {
-        let Some(place) = self.table.find(token, key) else { return Accepted::Nothing };
-        let item = self.table.item(place);
+        let Some(slot) = self.table.find(token, key) else { return Accepted::Nothing };
+        let item = self.table.item(slot);
         match (item.is_tombstone(), item.expires_at()) {
             (false, _) => Accepted::Value(record(item)),
             (true, Some(expires_at)) => Accepted::Ended(item.version(), expires_at),
@@ -606,21 +606,21 @@ impl Keyspace for MemoryStorage {
         self.reclaim(budget / RECLAIMED_SHARE);
         let mut allowance = self.table.allowance(budget);
         let mut collected = 0;
-        while let Some(place) = self.table.next_expired(&mut self.sweep, &mut allowance, now) {
-            self.expire(place);
+        while let Some(slot) = self.table.next_expired(&mut self.sweep, &mut allowance, now) {
+            self.expire(slot);
             collected += 1;
         }
         collected
     }
 
     fn random(&mut self, now: WallTime) -> Step<Option<Entry<'_>>> {
-        let place = self.random_place(now);
-        Step::Done(place.map(|place| self.entry(place)))
+        let slot = self.random_slot(now);
+        Step::Done(slot.map(|slot| self.entry(slot)))
     }
 
     fn idle_time(&self, token: Token, key: &[u8], now: WallTime) -> Option<Duration> {
-        let place = self.find_live(token, key, now)?;
-        Some(Duration::from_secs(u64::from(stamp_age(Table::stamp(place), now))))
+        let slot = self.find_live(token, key, now)?;
+        Some(Duration::from_secs(u64::from(stamp_age(Table::stamp(slot), now))))
     }
 
     fn frequency(&self, token: Token) -> Option<u8> {
@@ -628,8 +628,8 @@ impl Keyspace for MemoryStorage {
     }
 
     fn record_bytes(&self, token: Token, key: &[u8], now: WallTime) -> Option<u64> {
-        let place = self.find_live(token, key, now)?;
-        Some(self.table.bytes_at(place) + Table::slot_bytes())
+        let slot = self.find_live(token, key, now)?;
+        Some(self.table.bytes_at(slot) + Table::slot_bytes())
     }
 
     fn clear(&mut self, version: Version) -> Result<(), Error> {

@@ -23,7 +23,7 @@ fn key(number: u16) -> [u8; 4] {
 }
 
 /// Returns tokens of which many collide and the rest are close together.
-fn crowded(key: &[u8]) -> Token {
+fn colliding(key: &[u8]) -> Token {
     Token(contract::token_of(&key[3..]).0 & 0xffff_0000_0000_00ff)
 }
 
@@ -82,11 +82,11 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// The state of a key: its version, and its value and expiry unless it is a tombstone.
-type Known = (Version, Option<(Vec<u8>, Option<WallTime>)>);
+type KeyState = (Version, Option<(Vec<u8>, Option<WallTime>)>);
 
 /// A simple model of a store.
 struct Model {
-    records: BTreeMap<Vec<u8>, Known>,
+    records: BTreeMap<Vec<u8>, KeyState>,
     floor: Version,
     tombstones: Tombstones,
     expired_count: u64,
@@ -96,7 +96,7 @@ struct Model {
 
 impl Model {
     fn is_expired(&self, key: &[u8]) -> bool {
-        let value = self.records.get(key).and_then(|known| known.1.as_ref());
+        let value = self.records.get(key).and_then(|state| state.1.as_ref());
         value.and_then(|value| value.1).is_some_and(|expires_at| expires_at <= self.now)
     }
 
@@ -120,18 +120,18 @@ impl Model {
     }
 
     fn apply(&mut self, mutation: &Mutation<'_>) -> Applied {
-        let is_kept = self.tombstones == Tombstones::Keep;
-        if !is_kept {
+        let keeps_dead = self.tombstones == Tombstones::Keep;
+        if !keeps_dead {
             self.expire(mutation.key);
         }
-        let known = self.records.get(mutation.key);
+        let state = self.records.get(mutation.key);
         let is_live = !self.is_expired(mutation.key);
-        let replaced = is_live && known.is_some_and(|known| known.1.is_some());
-        if mutation.version <= known.map_or(self.floor, |known| known.0) {
+        let replaced = is_live && state.is_some_and(|state| state.1.is_some());
+        if mutation.version <= state.map_or(self.floor, |state| state.0) {
             return Applied::Superseded;
         }
         match mutation.value {
-            Some(value) if is_kept || mutation.expires_at.is_none_or(|at| at > self.now) => {
+            Some(value) if keeps_dead || mutation.expires_at.is_none_or(|at| at > self.now) => {
                 let value = Some((value.to_vec(), mutation.expires_at));
                 self.records.insert(mutation.key.to_vec(), (mutation.version, value));
             }
@@ -142,12 +142,12 @@ impl Model {
 
     fn clear(&mut self, version: Version) {
         self.floor = self.floor.max(version);
-        self.records.retain(|_, known| known.0 > version);
+        self.records.retain(|_, state| state.0 > version);
     }
 
     fn live(&self) -> BTreeMap<Vec<u8>, Vec<u8>> {
         let live = self.records.iter().filter(|(key, _)| !self.is_expired(key));
-        live.filter_map(|(key, known)| Some((key.clone(), known.1.as_ref()?.0.clone()))).collect()
+        live.filter_map(|(key, state)| Some((key.clone(), state.1.as_ref()?.0.clone()))).collect()
     }
 }
 
@@ -190,11 +190,11 @@ impl Pair {
                         self.model.expire(&key);
                     }
                     let found = self.store.get((self.token_of)(&key), &key, self.model.now);
-                    let known = self.model.records.get(&key[..]).and_then(|known| known.1.as_ref());
-                    let known = known.filter(|_| !self.model.is_expired(&key));
+                    let state = self.model.records.get(&key[..]).and_then(|state| state.1.as_ref());
+                    let state = state.filter(|_| !self.model.is_expired(&key));
                     assert_eq!(
                         found.record().unwrap().map(|record| (record.value, record.expires_at)),
-                        known.map(|value| (&value.0[..], value.1))
+                        state.map(|value| (&value.0[..], value.1))
                     );
                 }
             }
@@ -260,7 +260,7 @@ proptest! {
         steps in proptest::collection::vec(step(), 1..40), keeps: bool, tokens in 0_usize..3,
     ) {
         let tombstones = if keeps { Tombstones::Keep } else { Tombstones::Drop };
-        let token_of = [contract::token_of, crowded, mostly_tagged][tokens];
+        let token_of = [contract::token_of, colliding, mostly_tagged][tokens];
         let mut pair = Pair::new(tombstones, token_of);
         for step in &steps {
             pair.run(step);

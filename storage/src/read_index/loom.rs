@@ -59,14 +59,14 @@ fn race(write: fn(&mut ReadIndex)) {
         let mut index =
             ReadIndex::new(Shape { word_count: 8, bucket_count: 1, sample_count: 2 }, 0);
         publish(&mut index, 1);
-        let (reader, answer) = (index.reader(), Arc::new(AtomicU64::new(0)));
-        let seen = Arc::clone(&answer);
+        let (reader, acknowledged) = (index.reader(), Arc::new(AtomicU64::new(0)));
+        let seen = Arc::clone(&acknowledged);
         let reading = ::loom::thread::spawn(move || {
-            let is_answered = seen.load(Ordering::Acquire) == 1;
-            assert!(read(&reader) != Some(1) || !is_answered, "the read is stale");
+            let is_acknowledged = seen.load(Ordering::Acquire) == 1;
+            assert!(read(&reader) != Some(1) || !is_acknowledged, "the read is stale");
         });
         write(&mut index);
-        answer.store(1, Ordering::Release);
+        acknowledged.store(1, Ordering::Release);
         reading.join().unwrap();
     });
 }

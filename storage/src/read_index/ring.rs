@@ -35,9 +35,9 @@ const WORD_BYTES: usize = size_of::<u64>();
 const HEADER_WORDS: usize = 3;
 /// Mask of the position in a slot. No entry starts at the last word of a lap, so all ones denotes a
 /// ghost.
-const POSITION: u64 = (1 << 48) - 1;
+const POSITION_MASK: u64 = (1 << 48) - 1;
 const LENGTH_BITS: u32 = 24;
-const LENGTH: u64 = (1 << LENGTH_BITS) - 1;
+const LENGTH_MASK: u64 = (1 << LENGTH_BITS) - 1;
 /// Maximum size of an entry. A larger record takes longer to copy than to request from the core.
 const ENTRY_WORDS_MAX: usize = 32 << 10;
 /// `oldest` advances up to this many words further than necessary, so that its cache line is rarely
@@ -81,7 +81,7 @@ impl Shared {
     fn locate(&self, token: Token) -> (&[AtomicU64], u64) {
         let hash = u64::from((token.0 >> 16) as u32);
         let index = (hash * self.bucket_count as u64) >> 32;
-        (self.bucket_at(index as usize), (token.0 << 48).max(POSITION + 1))
+        (self.bucket_at(index as usize), (token.0 << 48).max(POSITION_MASK + 1))
     }
 
     /// Returns the words from a position to the end of its lap.
@@ -94,8 +94,9 @@ impl Shared {
     /// entry.
     #[inline]
     fn rank(&self, slot: u64, oldest: u64) -> Option<u64> {
-        let distance = slot.wrapping_sub(oldest) & POSITION;
-        (slot > POSITION && slot & POSITION != POSITION && distance < self.span).then_some(distance)
+        let distance = slot.wrapping_sub(oldest) & POSITION_MASK;
+        (slot > POSITION_MASK && slot & POSITION_MASK != POSITION_MASK && distance < self.span)
+            .then_some(distance)
     }
 
     /// Returns true if the slot's entry had not been overwritten during any of the preceding loads.
@@ -119,7 +120,7 @@ pub struct ReadIndex {
     /// The way at which the search for a victim starts, like a clock hand.
     hand: usize,
     // Number of samples that had been reported when the core last collected them.
-    taken_count: u64,
+    collected_count: u64,
 }
 
 impl ReadIndex {
@@ -144,7 +145,7 @@ impl ReadIndex {
             is_full: false,
             swept_bucket: 0,
             hand: 0,
-            taken_count: 0,
+            collected_count: 0,
         }
     }
 
@@ -170,7 +171,7 @@ impl ReadIndex {
         let Some(way) = self.admit(token) else { return };
         let position = self.reserve(word_count);
         let version = record.map_or(Version::ZERO, |record| record.version);
-        let value_len = record.map_or(LENGTH, |_| value.len() as u64);
+        let value_len = record.map_or(LENGTH_MASK, |_| value.len() as u64);
         let header: [u64; HEADER_WORDS] = [
             u64::from(version.node.0) << 48 | value_len << LENGTH_BITS | key.len() as u64,
             version.timestamp.0,
@@ -181,14 +182,14 @@ impl ReadIndex {
         store(&words[HEADER_WORDS..], words_of(key));
         store(&words[HEADER_WORDS + key_words..], words_of(value));
         let (bucket, tag) = self.shared.locate(token);
-        bucket[way].store(tag | position & POSITION, Ordering::Release);
+        bucket[way].store(tag | position & POSITION_MASK, Ordering::Release);
     }
 
     /// Chooses a way in the token's bucket. Returns `None` if the token is not admitted and only
     /// leaves a ghost.
     fn admit(&mut self, token: Token) -> Option<usize> {
         let (bucket, tag) = self.shared.locate(token);
-        if let Some(way) = bucket.iter().position(|slot| load(slot) & !POSITION == tag) {
+        if let Some(way) = bucket.iter().position(|slot| load(slot) & !POSITION_MASK == tag) {
             return Some(way);
         }
         self.hand = (self.hand + 1) % WAYS;
@@ -197,7 +198,7 @@ impl ReadIndex {
         let empty = bucket.iter().position(|slot| load(slot) == 0);
         let way = empty.or_else(|| (self.hand..WAYS).chain(0..self.hand).min_by_key(rank))?;
         if self.is_full && rank(&way).is_none() {
-            bucket[way].store(tag | POSITION, Ordering::Relaxed);
+            bucket[way].store(tag | POSITION_MASK, Ordering::Relaxed);
             return None;
         }
         Some(way)
@@ -231,9 +232,9 @@ impl ReadIndex {
         for _ in 0..count {
             self.swept_bucket = (self.swept_bucket + 1) % shared.bucket_count;
             for slot in shared.bucket_at(self.swept_bucket) {
-                let seen = load(slot);
-                if seen != 0 && shared.rank(seen, oldest).is_none() {
-                    slot.store(seen | POSITION, Ordering::Relaxed);
+                let current = load(slot);
+                if current != 0 && shared.rank(current, oldest).is_none() {
+                    slot.store(current | POSITION_MASK, Ordering::Relaxed);
                 }
             }
         }
@@ -246,8 +247,8 @@ impl ReadIndex {
             return;
         }
         let (bucket, tag) = self.shared.locate(token);
-        if let Some(slot) = bucket.iter().find(|slot| load(slot) & !POSITION == tag) {
-            slot.store(tag | POSITION, Ordering::Relaxed);
+        if let Some(slot) = bucket.iter().find(|slot| load(slot) & !POSITION_MASK == tag) {
+            slot.store(tag | POSITION_MASK, Ordering::Relaxed);
         }
     }
 
@@ -272,13 +273,13 @@ impl ReadIndex {
     pub fn take_samples(&mut self, mut visit: impl FnMut(Vec<u8>)) -> u64 {
         let shared = &*self.shared;
         let end = load(&shared.sampled_count.0);
-        let first = std::mem::replace(&mut self.taken_count, end);
+        let first = std::mem::replace(&mut self.collected_count, end);
         for number in (first..end).take(shared.samples.len()) {
             let slot =
                 shared.samples[number as usize % shared.samples.len()].swap(0, Ordering::Relaxed);
             if shared.rank(slot, self.oldest).is_some() {
                 let words = shared.words_at(slot);
-                visit(to_vec(&words[HEADER_WORDS..], (load(&words[0]) & LENGTH) as usize));
+                visit(to_vec(&words[HEADER_WORDS..], (load(&words[0]) & LENGTH_MASK) as usize));
             }
         }
         end - first
@@ -306,7 +307,7 @@ impl IndexReader {
         let shared = &*self.shared;
         let (bucket, tag) = shared.locate(token);
         let mut slots = bucket.iter().map(|slot| slot.load(Ordering::Acquire));
-        let slot = slots.find(|slot| slot & !POSITION == tag)?;
+        let slot = slots.find(|slot| slot & !POSITION_MASK == tag)?;
         shared.rank(slot, load(&shared.oldest))?;
         // The value is needed next, so prefetch it together with the key.
         let address = shared.words_at(slot).as_ptr().addr();
@@ -315,14 +316,14 @@ impl IndexReader {
         let (header, rest) = shared.words_at(slot).split_first_chunk::<HEADER_WORDS>()?;
         let [lengths, timestamp, expiry] = header.each_ref().map(load);
         let (stored_key, value) = rest.split_at_checked(key.len().div_ceil(WORD_BYTES))?;
-        let is_match =
-            lengths & LENGTH == key.len() as u64 && words_of(key).eq(stored_key.iter().map(load));
-        let value_len = lengths >> LENGTH_BITS & LENGTH;
+        let is_match = lengths & LENGTH_MASK == key.len() as u64
+            && words_of(key).eq(stored_key.iter().map(load));
+        let value_len = lengths >> LENGTH_BITS & LENGTH_MASK;
         (is_match && shared.is_intact(slot)).then(|| Hit {
             shared,
             slot,
             value,
-            value_len: (value_len != LENGTH).then_some(value_len as usize),
+            value_len: (value_len != LENGTH_MASK).then_some(value_len as usize),
             version: Version {
                 timestamp: Timestamp(timestamp),
                 node: NodeId((lengths >> 48) as u16),
@@ -392,9 +393,9 @@ fn store(words: &[AtomicU64], values: impl Iterator<Item = u64>) {
 /// Converts bytes to words, padding the last word with zeros.
 #[inline]
 fn words_of(bytes: &[u8]) -> impl Iterator<Item = u64> {
-    let (whole, rest) = bytes.as_chunks::<WORD_BYTES>();
+    let (full_words, rest) = bytes.as_chunks::<WORD_BYTES>();
     let last = rest.iter().rev().map(|byte| u64::from(*byte)).reduce(|word, byte| word << 8 | byte);
-    whole.iter().copied().map(u64::from_le_bytes).chain(last)
+    full_words.iter().copied().map(u64::from_le_bytes).chain(last)
 }
 
 #[inline]

@@ -6,7 +6,7 @@
 
 use gridkv_cluster::anti_entropy::{Stretch, VERSION_COUNT_MAX, Versions, compare};
 use gridkv_cluster::quorum::{Context, Hold, Response, comparable};
-use gridkv_cluster::wire::comparison::{ComparisonReplyWriter, ComparisonRequest, Own};
+use gridkv_cluster::wire::comparison::{ComparisonReplyWriter, ComparisonRequest, Summary};
 use gridkv_cluster::wire::message::{PeerRequest, Reason, Reply, ReplyKind};
 use gridkv_cluster::{Mutation, Token, Version};
 
@@ -39,85 +39,86 @@ impl Versions for Accepted<'_> {
 }
 
 /// Builds the reply to an anti-entropy request. Fails if records must be read from disk first.
-pub(super) fn answer(
+pub(super) fn response(
     store: &mut dyn Storage,
     context: &Context<'_>,
     token: Token,
-    ask: PeerRequest,
+    peer_request: PeerRequest,
     mutation: &Mutation<'_>,
 ) -> Result<Response, WaitReason> {
-    let said = |kind, record| {
-        let reply = Some(Reply::new(ask.request, kind));
+    let respond = |kind, record| {
+        let reply = Some(Reply::new(peer_request.request, kind));
         Ok(Response { reply, record, hold: Hold::Nothing })
     };
-    let is_whole = match comparable(context, ask, token) {
-        Ok(is_whole) => is_whole,
-        Err(refused) => return said(refused, None),
+    let is_complete = match comparable(context, peer_request, token) {
+        Ok(is_complete) => is_complete,
+        Err(rejection) => return respond(rejection, None),
     };
-    let Ok(question) = ComparisonRequest::decode(mutation) else {
+    let Ok(query) = ComparisonRequest::decode(mutation) else {
         let epoch = context.view.epoch();
-        return said(ReplyKind::Refused { epoch, reason: Reason::Failed }, None);
+        return respond(ReplyKind::Refused { epoch, reason: Reason::Failed }, None);
     };
-    let answer = match &question.own {
-        Own::Digest(theirs) => {
-            let (stretch, newer_than) = (question.stretch, question.newer_than);
-            let answer = compare(&Accepted(store), stretch, newer_than, *theirs);
-            ComparisonReplyWriter::digests(&answer).finish(None)
+    let response = match &query.own {
+        Summary::Digest(remote) => {
+            let (stretch, newer_than) = (query.stretch, query.newer_than);
+            let response = compare(&Accepted(store), stretch, newer_than, *remote);
+            ComparisonReplyWriter::digests(&response).finish(None)
         }
-        Own::Versions(theirs) => {
+        Summary::Versions(remote) => {
             let collected = context.view.topology.collection.collected();
-            let gone = if is_whole { gone(store, collected, theirs) } else { Vec::new() };
-            records(store, &question, theirs, &gone)?
+            let deleted = if is_complete { deleted(store, collected, remote) } else { Vec::new() };
+            records(store, &query, remote, &deleted)?
         }
     };
-    said(ReplyKind::Compared { is_whole }, Some(answer))
+    respond(ReplyKind::Compared { is_complete }, Some(response))
 }
 
 /// Returns the peer's records that were deleted by tombstones which all replicas have since
 /// garbage-collected. Only a store with complete data can determine this.
-fn gone(
+fn deleted(
     store: &dyn Storage,
     collected: Version,
-    theirs: &[(Token, Version)],
+    remote: &[(Token, Version)],
 ) -> Vec<(Token, Version)> {
     let accepted = Accepted(store);
-    let is_gone = |(token, version): &&(Token, Version)| {
-        let mut is_there = false;
-        accepted
-            .walk_versions(Stretch { first: *token, last: *token }, 1, &mut |_, _| is_there = true);
-        *version <= collected && !is_there
+    let is_deleted = |(token, version): &&(Token, Version)| {
+        let mut is_present = false;
+        accepted.walk_versions(Stretch { first: *token, last: *token }, 1, &mut |_, _| {
+            is_present = true
+        });
+        *version <= collected && !is_present
     };
     if accepted.are_damaged() {
         Vec::new()
     } else {
         // Later anti-entropy rounds find the rest.
-        theirs.iter().filter(is_gone).take(VERSION_COUNT_MAX).copied().collect()
+        remote.iter().filter(is_deleted).take(VERSION_COUNT_MAX).copied().collect()
     }
 }
 
 /// Returns the records that the peer is missing.
 fn records(
     store: &mut dyn Storage,
-    question: &ComparisonRequest,
-    theirs: &[(Token, Version)],
-    gone: &[(Token, Version)],
+    query: &ComparisonRequest,
+    remote: &[(Token, Version)],
+    deleted: &[(Token, Version)],
 ) -> Result<rkyv::util::AlignedVec, WaitReason> {
-    let ComparisonRequest { stretch, newer_than, .. } = question;
-    let mut known = theirs.to_vec();
-    known.sort_unstable();
-    let mut is_beyond = |token, version: Version| {
+    let ComparisonRequest { stretch, newer_than, .. } = query;
+    let mut peer_versions = remote.to_vec();
+    peer_versions.sort_unstable();
+    let mut is_missing = |token, version: Version| {
         stretch.contains(token)
             && version.timestamp > *newer_than
-            && known.binary_search(&(token, version)).is_err()
+            && peer_versions.binary_search(&(token, version)).is_err()
     };
-    let (mut writer, mut examined) = (ComparisonReplyWriter::records(gone), 0);
-    let (mut from, empty) = (stretch.first, writer.len());
+    let (mut writer, mut examined) = (ComparisonReplyWriter::records(deleted), 0);
+    let (mut from, empty_len) = (stretch.first, writer.len());
     loop {
         let mut push = |record: &Mutation<'_>| writer.push(record);
-        let next = match store.walk_accepted(from, STEP_COUNT, &mut is_beyond, &mut push) {
+        let next = match store.walk_accepted(from, STEP_COUNT, &mut is_missing, &mut push) {
             Step::Done(next) => next.filter(|next| stretch.contains(*next)),
             // Send the records found so far. The rest will be in memory when the peer asks again.
-            Step::Loading(_) if writer.len() > empty => return Ok(writer.finish(Some(from))),
+            Step::Loading(_) if writer.len() > empty_len => return Ok(writer.finish(Some(from))),
             Step::Loading(ticket) => return Err(WaitReason::Ticket(ticket)),
         };
         examined += STEP_COUNT;

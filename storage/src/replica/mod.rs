@@ -68,7 +68,7 @@ struct Queue<S> {
     messages: VecDeque<Message<S>>,
     /// Tickets held until the first message has been processed. If the message must wait again, for
     /// example for WAL space, it still needs the records that were loaded.
-    kept: Vec<Ticket>,
+    tickets_held: Vec<Ticket>,
 }
 
 /// A store together with its replica state.
@@ -157,13 +157,13 @@ impl<S> Replicated<S> {
             self.waiting_bytes += message.memory_bytes();
             return queue.messages.push_back(message);
         }
-        match self.answer(clock, context, token, ask, mutation) {
-            Ok((answer, until)) => self.queue_reply(source, token, answer, until),
+        match self.response(clock, context, token, ask, mutation) {
+            Ok((response, durable_at)) => self.queue_reply(source, token, response, durable_at),
             Err(wait_reason) => {
                 let message = Message::new(source, ask, mutation);
                 self.waiting_count += 1;
                 self.waiting_bytes += message.memory_bytes();
-                let queue = Queue { messages: VecDeque::from([message]), kept: Vec::new() };
+                let queue = Queue { messages: VecDeque::from([message]), tickets_held: Vec::new() };
                 self.queues.insert(token, queue);
                 self.wait(token, wait_reason);
             }
@@ -189,25 +189,27 @@ impl<S> Replicated<S> {
         let mut queue = self.queues.remove(&token).expect("a message waits for the ticket");
         if result.is_err() {
             let message = self.next(&mut queue).expect("a message is waiting");
-            self.refuse(token, message);
-            self.release_kept(&mut queue);
+            self.reject(token, message);
+            self.release_tickets(&mut queue);
         }
         while let Some(message) = self.next(&mut queue) {
             let mutation = mutation::access(&message.mutation).expect("a local archive is valid");
-            match self.answer(clock, context, token, message.ask, &mutation) {
-                Ok((answer, until)) => self.queue_reply(message.source, token, answer, until),
+            match self.response(clock, context, token, message.ask, &mutation) {
+                Ok((response, durable_at)) => {
+                    self.queue_reply(message.source, token, response, durable_at)
+                }
                 Err(wait_reason) => {
                     self.waiting_count += 1;
                     self.waiting_bytes += message.memory_bytes();
                     queue.messages.push_front(message);
-                    queue.kept.push(ticket);
+                    queue.tickets_held.push(ticket);
                     self.queues.insert(token, queue);
                     self.wait(token, wait_reason);
                     self.assert_invariants();
                     return true;
                 }
             }
-            self.release_kept(&mut queue);
+            self.release_tickets(&mut queue);
         }
         self.store.release(ticket);
         self.assert_invariants();
@@ -382,12 +384,12 @@ impl<S> Replicated<S> {
     pub fn publish_changes(&mut self) -> bool {
         let Some(changes) = &mut self.followers.changes else { return false };
         let appended = self.store.appended();
-        let is_sure = self.durability != Durability::Commit;
-        changes.settle(appended, if is_sure { appended } else { self.store.durable() })
+        let is_immediate = self.durability != Durability::Commit;
+        changes.settle(appended, if is_immediate { appended } else { self.store.durable() })
     }
 
     /// Returns the replica's reply, and the WAL position that must be durable before it is sent.
-    fn answer(
+    fn response(
         &mut self,
         clock: &mut HybridClock,
         context: &Context<'_>,
@@ -396,8 +398,8 @@ impl<S> Replicated<S> {
         mutation: &Mutation<'_>,
     ) -> Result<(quorum::Response, Option<LogPosition>), WaitReason> {
         if ask.kind == PeerRequestKind::Compare {
-            let answer = comparison::answer(&mut *self.store, context, token, ask, mutation)?;
-            return Ok((answer, None));
+            let response = comparison::response(&mut *self.store, context, token, ask, mutation)?;
+            return Ok((response, None));
         }
         let mut wait_reason = None;
         let is_recovering = context.replica_state == ReplicaState::Recovering;
@@ -411,9 +413,9 @@ impl<S> Replicated<S> {
             refused_bytes: &mut self.refused_bytes,
         };
         match self.replica.handle(&mut view, clock, context, ask, token, mutation) {
-            Ok(answer) => {
-                let until = self.held_until(answer.hold, token, mutation.key);
-                Ok((answer, until))
+            Ok(response) => {
+                let durable_at = self.held_until(response.hold, token, mutation.key);
+                Ok((response, durable_at))
             }
             Err(Busy) => Err(wait_reason.expect("a busy store records what it is waiting for")),
         }
@@ -438,30 +440,30 @@ impl<S> Replicated<S> {
         &mut self,
         source: S,
         token: Token,
-        answer: quorum::Response,
-        until: Option<LogPosition>,
+        response: quorum::Response,
+        durable_at: Option<LogPosition>,
     ) {
         assert!(
-            until.is_none_or(|until| until <= self.store.appended()),
+            durable_at.is_none_or(|durable_at| durable_at <= self.store.appended()),
             "a held position was appended"
         );
-        if until.is_some() && self.store_durability != Durability::Commit {
+        if durable_at.is_some() && self.store_durability != Durability::Commit {
             // Otherwise the store might defer the write.
             self.store.request_commit();
         }
-        let quorum::Response { reply: Some(reply), record, .. } = answer else { return };
-        let answer = Response { source, token, reply, record };
-        match until {
-            None => self.replies.push_back(answer),
+        let quorum::Response { reply: Some(reply), record, .. } = response else { return };
+        let response = Response { source, token, reply, record };
+        match durable_at {
+            None => self.replies.push_back(response),
             Some(position) => {
                 self.held_count += 1;
-                self.held.insert((position, self.held_count), answer);
+                self.held.insert((position, self.held_count), response);
             }
         }
     }
 
     /// Rejects a message whose record cannot be read.
-    fn refuse(&mut self, token: Token, message: Message<S>) {
+    fn reject(&mut self, token: Token, message: Message<S>) {
         let PeerRequest { request, epoch, .. } = message.ask;
         if request == 0 {
             return;
@@ -477,8 +479,8 @@ impl<S> Replicated<S> {
             WaitReason::Ticket(ticket) => ticket,
             WaitReason::Record(token, key) => self.store.load(token, &key),
         };
-        let before = self.tickets.insert(ticket, token);
-        assert!(before.is_none(), "a ticket is issued only once");
+        let previous = self.tickets.insert(ticket, token);
+        assert!(previous.is_none(), "a ticket is issued only once");
     }
 
     /// Removes the first message from a queue.
@@ -489,8 +491,8 @@ impl<S> Replicated<S> {
         Some(message)
     }
 
-    fn release_kept(&mut self, queue: &mut Queue<S>) {
-        queue.kept.drain(..).for_each(|ticket| self.store.release(ticket));
+    fn release_tickets(&mut self, queue: &mut Queue<S>) {
+        queue.tickets_held.drain(..).for_each(|ticket| self.store.release(ticket));
     }
 
     fn assert_invariants(&self) {

@@ -60,7 +60,7 @@ pub(super) struct View<'a> {
 
 impl View<'_> {
     /// Converts a store error for the replica, and records what a busy store is waiting for.
-    fn refused(&mut self, error: Error) -> Unready {
+    fn to_unready(&mut self, error: Error) -> Unready {
         Unready::Refused(match error {
             Error::Busy(ticket) => {
                 *self.wait_reason = Some(WaitReason::Ticket(ticket));
@@ -76,7 +76,7 @@ impl View<'_> {
     }
 
     /// Notifies the followers if the store has applied a mutation.
-    fn applied(
+    fn on_result(
         &mut self,
         token: Token,
         mutation: &Mutation<'_>,
@@ -88,7 +88,7 @@ impl View<'_> {
                 Ok(Applied::Won { replaced })
             }
             Ok(backend::Applied::Superseded) => Ok(Applied::Superseded),
-            Err(error) => Err(self.refused(error)),
+            Err(error) => Err(self.to_unready(error)),
         }
     }
 }
@@ -121,16 +121,16 @@ impl Records for View<'_> {
 
     fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
         let result = self.store.apply(token, mutation, self.now);
-        self.applied(token, mutation, result)
+        self.on_result(token, mutation, result)
     }
 
     fn repair(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
         let result = self.store.repair(token, mutation, self.now, self.reserve);
-        self.applied(token, mutation, result)
+        self.on_result(token, mutation, result)
     }
 
     fn promise(&mut self, through: Version) -> Result<(), Unready> {
-        self.store.promise(through).map_err(|error| self.refused(error))?;
+        self.store.promise(through).map_err(|error| self.to_unready(error))?;
         assert!(self.store.promised() >= through);
         *self.promise_at = self.store.appended();
         Ok(())

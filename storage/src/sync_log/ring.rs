@@ -101,8 +101,8 @@ impl Shared {
     fn extent(&self, position: u64, count: usize) -> [&[AtomicU64]; 2] {
         assert!(count <= self.words.len());
         let (before, from) = self.words.split_at(position as usize & (self.words.len() - 1));
-        let straight = count.min(from.len());
-        [&from[..straight], &before[..count - straight]]
+        let contiguous = count.min(from.len());
+        [&from[..contiguous], &before[..count - contiguous]]
     }
 
     const fn entry_words_max(&self) -> usize {
@@ -147,24 +147,24 @@ impl SyncLog {
             "an entry must not be empty: zero length marks an oversized entry"
         );
         let sequence = self.next;
-        let is_kept = entry.len().div_ceil(WORD_BYTES) <= self.shared.entry_words_max();
-        let entry = if is_kept { entry } else { &[] };
+        let is_retained = entry.len().div_ceil(WORD_BYTES) <= self.shared.entry_words_max();
+        let entry = if is_retained { entry } else { &[] };
         let word_count = entry.len().div_ceil(WORD_BYTES);
         let end = self.position + word_count as u64;
         self.retire_until(end);
         let mut rest = entry;
         for words in self.shared.extent(self.position, word_count) {
-            let (now, later) = rest.split_at(rest.len().min(words.len() * WORD_BYTES));
-            let (whole, last) = now.as_chunks::<WORD_BYTES>();
-            for (word, bytes) in words.iter().zip(whole) {
+            let (portion, remainder) = rest.split_at(rest.len().min(words.len() * WORD_BYTES));
+            let (full_words, last) = portion.as_chunks::<WORD_BYTES>();
+            for (word, bytes) in words.iter().zip(full_words) {
                 word.store(u64::from_ne_bytes(*bytes), Ordering::Relaxed);
             }
             if !last.is_empty() {
                 let mut bytes = [0; WORD_BYTES];
                 bytes[..last.len()].copy_from_slice(last);
-                words[whole.len()].store(u64::from_ne_bytes(bytes), Ordering::Relaxed);
+                words[full_words.len()].store(u64::from_ne_bytes(bytes), Ordering::Relaxed);
             }
-            rest = later;
+            rest = remainder;
         }
         self.next += 1;
         self.position = end;
@@ -229,8 +229,8 @@ impl SyncReader {
         let (start, _) = unpack(shared.start(from.0).load(Ordering::Relaxed));
         let (end, unused) = unpack(shared.start(from.next().0).load(Ordering::Relaxed));
         let word_count = usize::try_from(end.wrapping_sub(start)).unwrap_or(usize::MAX);
-        let is_sensible = word_count <= shared.entry_words_max();
-        if is_sensible {
+        let is_plausible = word_count <= shared.entry_words_max();
+        if is_plausible {
             into.reserve(word_count * WORD_BYTES);
             for words in shared.extent(start, word_count) {
                 copy(words, into);
@@ -242,7 +242,7 @@ impl SyncReader {
         if from < oldest {
             return Read::Overrun { oldest };
         }
-        assert!(is_sensible, "an entry that was not overwritten is intact");
+        assert!(is_plausible, "an entry that was not overwritten is intact");
         if word_count == 0 {
             return Read::Overrun { oldest: from.next() };
         }

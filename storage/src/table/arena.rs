@@ -106,10 +106,11 @@ impl Chunk {
     fn adjust_huge_pages(&mut self) {
         let gap_count = self.unit_count - self.resident_count;
         let gap_count_max = self.unit_count / if self.has_huge_pages { 32 } else { 64 };
-        let is_wanted = self.unit_count >= CHUNK_UNITS
+        let should_enable = self.unit_count >= CHUNK_UNITS
             && (self.resident_count == 0 || gap_count <= gap_count_max);
-        if std::mem::replace(&mut self.has_huge_pages, is_wanted) != is_wanted {
-            let advice = if is_wanted { Advice::LinuxHugepage } else { Advice::LinuxNoHugepage };
+        if std::mem::replace(&mut self.has_huge_pages, should_enable) != should_enable {
+            let advice =
+                if should_enable { Advice::LinuxHugepage } else { Advice::LinuxNoHugepage };
             self.advise(0..self.unit_count, advice);
         }
     }
@@ -183,8 +184,8 @@ impl Arena {
     pub(super) fn allocate(&mut self, bytes: usize) -> usize {
         assert!(bytes > 0 && bytes.is_multiple_of(UNIT_BYTES));
         let count = bytes / UNIT_BYTES;
-        let least = (count, Position { chunk: 0, unit: 0 });
-        let fit = self.warm.range(least..).next().or_else(|| self.cold.range(least..).next());
+        let minimum = (count, Position { chunk: 0, unit: 0 });
+        let fit = self.warm.range(minimum..).next().or_else(|| self.cold.range(minimum..).next());
         let at = fit.map(|(_, at)| *at).unwrap_or_else(|| self.add_chunk(count));
         let len = self.take_free(at);
         if len > count {
@@ -218,20 +219,20 @@ impl Arena {
         if self.free.contains_key(&next) {
             len += self.take_free(next);
         }
-        if let Some((&before, &before_len)) = self.free.range(..at).next_back()
-            && (before.chunk, before.unit + before_len) == (at.chunk, at.unit)
+        if let Some((&previous, &previous_len)) = self.free.range(..at).next_back()
+            && (previous.chunk, previous.unit + previous_len) == (at.chunk, at.unit)
         {
-            len += self.take_free(before);
-            at = before;
+            len += self.take_free(previous);
+            at = previous;
         }
         self.add_free(at, len);
     }
 
     /// Maps a chunk of at least `count` units, and returns its only extent, which is free.
     fn add_chunk(&mut self, count: usize) -> Position {
-        let least = if self.chunks.is_empty() { HUGE_PAGE_UNITS } else { CHUNK_UNITS };
+        let minimum = if self.chunks.is_empty() { HUGE_PAGE_UNITS } else { CHUNK_UNITS };
         let unit_count =
-            if count <= least { least } else { count.next_power_of_two().max(CHUNK_UNITS) };
+            if count <= minimum { minimum } else { count.next_power_of_two().max(CHUNK_UNITS) };
         let (chunk, at) = (Chunk::map(unit_count), Position { chunk: self.chunks.len(), unit: 0 });
         self.by_address.insert(chunk.address, at.chunk);
         self.chunks.push(chunk);
@@ -336,9 +337,9 @@ mod tests {
                     unsafe { arena.deallocate(address, bytes) };
                 }
                 if count > 0 {
-                    let before = arena.resident_count;
+                    let previous = arena.resident_count;
                     let address = arena.allocate(count * UNIT_BYTES);
-                    prop_assert!(arena.resident_count <= before || !arena.has_excess());
+                    prop_assert!(arena.resident_count <= previous || !arena.has_excess());
                     // SAFETY: the extent was just allocated.
                     marks(address, count * UNIT_BYTES).for_each(|mark| unsafe { mark.write(name + 1) });
                     extents.insert(name, (address, count * UNIT_BYTES));

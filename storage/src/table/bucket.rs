@@ -70,26 +70,26 @@ impl Bucket {
 
     /// Returns the slots whose tag is `byte`.
     #[inline]
-    fn equal(&self, byte: u8) -> Slots {
-        let begin = self.0.first_chunk().expect("a bucket has at least 16 bytes");
-        Slots(equal_bytes(begin, byte) & ALL_SLOTS)
+    fn slots_with_tag(&self, byte: u8) -> Slots {
+        let prefix = self.0.first_chunk().expect("a bucket has at least 16 bytes");
+        Slots(equal_bytes(prefix, byte) & ALL_SLOTS)
     }
 
     /// Returns the slots that may hold a key with this tag.
     #[inline]
     pub(super) fn candidates(&self, tag: Tag) -> Slots {
-        self.equal(tag.0)
+        self.slots_with_tag(tag.0)
     }
 
     /// Returns the slots that hold an item.
     #[inline]
     pub(super) fn occupied(&self) -> Slots {
-        Slots(self.equal(0).0 ^ ALL_SLOTS)
+        Slots(self.slots_with_tag(0).0 ^ ALL_SLOTS)
     }
 
     /// Returns true if a slot holds an item.
     #[inline]
-    pub(super) const fn is_taken(&self, index: usize) -> bool {
+    pub(super) const fn is_occupied(&self, index: usize) -> bool {
         assert!(index < SLOT_COUNT);
         self.0[index] != 0
     }
@@ -97,7 +97,7 @@ impl Bucket {
     /// Returns the first empty slot.
     #[inline]
     pub(super) fn vacant(&self) -> Option<usize> {
-        self.equal(0).next()
+        self.slots_with_tag(0).next()
     }
 
     /// Returns the offset of the 8-byte word whose last six bytes are the slot.

@@ -203,25 +203,25 @@ impl Table {
     }
 
     #[inline]
-    pub(crate) fn item(&self, place: SlotRef) -> Item<'_> {
-        self.items.heap.item(place.slot)
+    pub(crate) fn item(&self, slot_ref: SlotRef) -> Item<'_> {
+        self.items.heap.item(slot_ref.slot)
     }
 
     /// Returns the access stamp of an item. See `stamp_at`.
-    pub(crate) const fn stamp(place: SlotRef) -> u16 {
-        place.slot.stamp()
+    pub(crate) const fn stamp(slot_ref: SlotRef) -> u16 {
+        slot_ref.slot.stamp()
     }
 
     #[inline]
-    pub(crate) fn set_stamp(&mut self, place: SlotRef, stamp: u16) {
+    pub(crate) fn set_stamp(&mut self, slot_ref: SlotRef, stamp: u16) {
         // Write only if the stamp changed, so that the cache line stays clean.
-        if place.slot.stamp() != stamp {
-            self.set_slot(place, place.slot.with_stamp(stamp));
+        if slot_ref.slot.stamp() != stamp {
+            self.set_slot(slot_ref, slot_ref.slot.with_stamp(stamp));
         }
     }
 
-    fn set_slot(&mut self, place: SlotRef, slot: HeapSlot) {
-        self.directory.segment_mut(place.segment()).set_slot(place.cell(), slot);
+    fn set_slot(&mut self, slot_ref: SlotRef, slot: HeapSlot) {
+        self.directory.segment_mut(slot_ref.segment()).set_slot(slot_ref.cell(), slot);
     }
 
     /// Adds an item for a key that is not in the table.
@@ -239,7 +239,7 @@ impl Table {
     /// Splits or grows the segment for `position`, so that it has space for another item.
     fn ensure_capacity(&mut self, position: u64) {
         let index = self.directory.index_of(position);
-        if splits(self.directory.segment(index)) {
+        if must_split(self.directory.segment(index)) {
             self.array_bytes -= self.directory.segment(index).array_bytes();
             self.array_bytes += self.directory.split(index, &self.items);
             self.array_bytes += self.directory.segment(index).array_bytes();
@@ -256,7 +256,7 @@ impl Table {
     pub(crate) fn growth_bytes_max(&self, token: Token) -> u64 {
         let position = self.items.locator.range.position(token);
         let segment = self.directory.segment(self.directory.index_of(position));
-        if splits(segment) {
+        if must_split(segment) {
             segment.growth_bytes_max() + self.directory.growth_bytes_max(position)
         } else if segment.has_space() {
             0
@@ -265,59 +265,59 @@ impl Table {
         }
     }
 
-    /// Replaces the record at `place` with another record of the same key, and returns the updated
+    /// Replaces the record at `slot_ref` with another record of the same key, and returns the updated
     /// reference.
-    pub(crate) fn overwrite(&mut self, place: SlotRef, mutation: &Mutation<'_>) -> SlotRef {
-        let before = Totals::of(place.slot, &self.items.heap);
+    pub(crate) fn overwrite(&mut self, slot_ref: SlotRef, mutation: &Mutation<'_>) -> SlotRef {
+        let previous = Totals::of(slot_ref.slot, &self.items.heap);
         self.timestamp_max = self.timestamp_max.max(mutation.version.timestamp);
-        let segment = self.directory.segment_mut(place.segment());
-        let slot = segment.overwrite(place.cell(), mutation, &mut self.items.heap);
+        let segment = self.directory.segment_mut(slot_ref.segment());
+        let slot = segment.overwrite(slot_ref.cell(), mutation, &mut self.items.heap);
         // A large item that is reallocated may keep its number, so compare the sizes as well.
         if let Some(value) = mutation.value
-            && slot == place.slot
-            && before.key_count == 1
+            && slot == slot_ref.slot
+            && previous.key_count == 1
             && !slot.has_expiry()
-            && before.item_bytes == self.items.heap.bytes_of(slot) as u64
+            && previous.item_bytes == self.items.heap.bytes_of(slot) as u64
         {
             // Fast path: a new value in the same cell.
             let payload_bytes = (mutation.key.len() + value.len()) as u64;
             self.totals.payload_bytes += payload_bytes;
-            self.totals.payload_bytes -= before.payload_bytes;
-            return place;
+            self.totals.payload_bytes -= previous.payload_bytes;
+            return slot_ref;
         }
-        self.totals.subtract(before);
+        self.totals.subtract(previous);
         self.totals.add(Totals::of(slot, &self.items.heap));
-        SlotRef { slot, ..place }
+        SlotRef { slot, ..slot_ref }
     }
 
-    /// Modifies the value at `place` in place if the new value suits its cell. Returns true on
+    /// Modifies the value at `slot_ref` in place if the new value suits its cell. Returns true on
     /// success.
-    pub(crate) fn patch(&mut self, place: SlotRef, patch: Patch<'_>) -> bool {
-        let before = Totals::of(place.slot, &self.items.heap);
-        if !self.items.heap.patch(place.slot, patch) {
+    pub(crate) fn patch(&mut self, slot_ref: SlotRef, patch: Patch<'_>) -> bool {
+        let previous = Totals::of(slot_ref.slot, &self.items.heap);
+        if !self.items.heap.patch(slot_ref.slot, patch) {
             return false;
         }
-        self.totals.subtract(before);
-        self.totals.add(Totals::of(place.slot, &self.items.heap));
+        self.totals.subtract(previous);
+        self.totals.add(Totals::of(slot_ref.slot, &self.items.heap));
         self.timestamp_max = self.timestamp_max.max(patch.version.timestamp);
-        self.directory.segment_mut(place.segment()).note_timestamp(patch.version.timestamp);
+        self.directory.segment_mut(slot_ref.segment()).record_timestamp(patch.version.timestamp);
         true
     }
 
     /// Frees an item's value, keeping its version and expiry.
-    pub(crate) fn free_value(&mut self, place: SlotRef) {
-        let item = self.item(place);
+    pub(crate) fn free_value(&mut self, slot_ref: SlotRef) {
+        let item = self.item(slot_ref);
         let key = item.key().to_vec();
         let (version, expires_at) = (item.version(), item.expires_at());
-        self.overwrite(place, &Mutation::new(&key, None, version).with_expiry(expires_at));
+        self.overwrite(slot_ref, &Mutation::new(&key, None, version).with_expiry(expires_at));
         self.compact(STEPS_PER_REMOVAL);
     }
 
     /// Removes an item. Invalidates all slot references, because other items may move.
-    pub(crate) fn remove(&mut self, place: SlotRef) {
-        let segment = self.directory.segment_mut(place.segment());
+    pub(crate) fn remove(&mut self, slot_ref: SlotRef) {
+        let segment = self.directory.segment_mut(slot_ref.segment());
         self.array_bytes -= segment.array_bytes();
-        let slot = segment.remove(place.cell(), &self.items);
+        let slot = segment.remove(slot_ref.cell(), &self.items);
         self.totals.subtract(Totals::of(slot, &self.items.heap));
         self.items.heap.free(slot);
         segment.shrink(&self.items);
@@ -360,10 +360,10 @@ impl Table {
     /// Moves the item in `cell` into a hole, and updates its index slot.
     fn move_item(&mut self, cell: u32) {
         let token = self.token_of(self.items.heap.item_to_move(cell));
-        let place = self.find_where(token, |slot| Heap::is_in(slot, cell));
-        let place = place.expect("each item has its slot");
-        let slot = self.items.heap.relocate(place.slot);
-        self.set_slot(place, slot);
+        let slot_ref = self.find_where(token, |slot| Heap::is_in(slot, cell));
+        let slot_ref = slot_ref.expect("each item has its slot");
+        let slot = self.items.heap.relocate(slot_ref.slot);
+        self.set_slot(slot_ref, slot);
     }
 
     /// Prefetches the memory that lookups of `tokens` will access.
@@ -376,13 +376,13 @@ impl Table {
                 *probe = segment.start_probe(position);
             }
             for _ in 0..PROBE_COUNT_MAX {
-                let mut is_over = true;
+                let mut is_done = true;
                 for (token, probe) in tokens.iter().zip(&mut probes) {
                     *probe =
                         probe.and_then(|probe| probe.advance(Tag::of(token.0), &self.items.heap));
-                    is_over &= probe.is_none();
+                    is_done &= probe.is_none();
                 }
-                if is_over {
+                if is_done {
                     break;
                 }
             }
@@ -400,17 +400,17 @@ impl Table {
         let (index, bucket) = self.draw_bucket(segment_choice, choice / SLOT_COUNT);
         let segment = self.directory.segment(index);
         let cell = Cell::new(bucket, choice % SLOT_COUNT);
-        let is_taken = segment.bucket(bucket)?.is_taken(cell.slot());
-        is_taken.then(|| SlotRef::new(index, cell, segment.slot(cell)))
+        let is_occupied = segment.bucket(bucket)?.is_occupied(cell.slot());
+        is_occupied.then(|| SlotRef::new(index, cell, segment.slot(cell)))
     }
 
     /// Returns a random segment and a bucket number, which may be beyond the end of a small
     /// segment.
     fn draw_bucket(&self, segment_choice: u64, choice: usize) -> (u32, usize) {
         let index = self.segment_at_random(segment_choice);
-        let is_only = self.directory.segment_count() == 1;
-        let usual = if is_only { 1 } else { SPLIT_BUCKET_COUNT };
-        (index, choice % self.directory.segment(index).bucket_count().max(usual))
+        let is_single = self.directory.segment_count() == 1;
+        let bucket_count_min = if is_single { 1 } else { SPLIT_BUCKET_COUNT };
+        (index, choice % self.directory.segment(index).bucket_count().max(bucket_count_min))
     }
 
     /// Returns the items of a random bucket, if any, starting at a random slot. Several items cost
@@ -427,7 +427,8 @@ impl Table {
             bucket.prefetch_items(&self.items.heap);
         }
         let slots = (first..SLOT_COUNT).chain(0..first);
-        let slots = slots.filter(move |slot| bucket.is_some_and(|bucket| bucket.is_taken(*slot)));
+        let slots =
+            slots.filter(move |slot| bucket.is_some_and(|bucket| bucket.is_occupied(*slot)));
         slots.map(move |slot| {
             let cell = Cell::new(number, slot);
             SlotRef::new(index, cell, segment.slot(cell))
@@ -451,8 +452,8 @@ impl Table {
     }
 
     /// Returns the memory used by an item, in bytes.
-    pub(crate) fn bytes_at(&self, place: SlotRef) -> u64 {
-        self.items.heap.bytes_of(place.slot) as u64
+    pub(crate) fn bytes_at(&self, slot_ref: SlotRef) -> u64 {
+        self.items.heap.bytes_of(slot_ref.slot) as u64
     }
 
     /// Returns the index memory per slot, in bytes.
@@ -468,7 +469,7 @@ impl Table {
 
 /// Returns true if a segment must split before its next insertion. Otherwise it grows when it is
 /// full.
-const fn splits(segment: &Segment) -> bool {
+const fn must_split(segment: &Segment) -> bool {
     let is_full = !segment.has_space() && segment.bucket_count() >= SPLIT_BUCKET_COUNT;
     (is_full || segment.is_clustered()) && segment.depth() < DEPTH_MAX
 }

@@ -24,7 +24,7 @@ impl Table {
         from: u64,
         to: u64,
         budget: usize,
-        show: &mut dyn FnMut(Token, Item<'_>),
+        visit: &mut dyn FnMut(Token, Item<'_>),
     ) -> Option<u64> {
         let mut position = from;
         let mut examined = 0;
@@ -38,7 +38,7 @@ impl Table {
             examined += 1 + self.collect(segment, home, position, &mut found);
             found.sort_unstable_by_key(|(token, _)| *token);
             for (token, item) in found.drain(..) {
-                show(token, item);
+                visit(token, item);
             }
             position = segment.first_position(home + 1, position);
             if position == 0 || position > to {
@@ -77,7 +77,7 @@ impl Table {
     /// Returns the first item, in storage order, for which `accept` returns true. The search starts
     /// at the segment and bucket selected by the random numbers `segment_choice` and `choice`,
     /// wraps around, and checks about `budget` slots.
-    pub(crate) fn first_place(
+    pub(crate) fn find_first(
         &self,
         segment_choice: u64,
         choice: usize,

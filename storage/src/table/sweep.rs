@@ -11,7 +11,7 @@ use super::{SlotRef, Table};
 
 /// Cost of an expired item, in slots. Removing an item takes longer than checking several unexpired
 /// ones.
-const FOUND_COST: usize = 4;
+const EXPIRED_ITEM_COST: usize = 4;
 
 /// Cost of freeing a heap page or a bucket array, in slots.
 const FREED_COST: usize = 32;
@@ -51,7 +51,7 @@ impl Allowance {
 
 impl Table {
     /// Returns a budget of about `budget` slots and at most one pass over the table. Each expired
-    /// item costs [`FOUND_COST`] slots.
+    /// item costs [`EXPIRED_ITEM_COST`] slots.
     pub(crate) const fn allowance(&self, budget: usize) -> Allowance {
         Allowance { slot_count: budget, segment_count: self.directory.segment_count() }
     }
@@ -80,7 +80,7 @@ impl Table {
                 Some(Search { bucket, bucket_count }) => {
                     if let Some(slot) = segment.next_expired(bucket, now, &self.items.heap) {
                         let cell = Cell::new(bucket, slot);
-                        allowance.spend(FOUND_COST);
+                        allowance.spend(EXPIRED_ITEM_COST);
                         return Some(SlotRef::new(sweep.segment, cell, segment.slot(cell)));
                     }
                     sweep.search = Some(Search { bucket: bucket + 1, bucket_count });

@@ -123,8 +123,8 @@ fn emptied_table_releases_its_memory() {
     let full = table.memory_bytes();
     for number in 0..20_000_u64 {
         let key = number.to_be_bytes();
-        let place = table.find(crate::contract::token_of(&key), &key).unwrap();
-        table.remove(place);
+        let slot_ref = table.find(crate::contract::token_of(&key), &key).unwrap();
+        table.remove(slot_ref);
     }
     table.assert_invariants();
     assert_eq!(table.array_bytes, 0);
@@ -140,8 +140,8 @@ fn heap_is_compacted_after_mass_removal() {
     let is_kept = |number: &u64| number % 10 == 3;
     for number in (0..COUNT).filter(|number| !is_kept(number)) {
         let key = number.to_be_bytes();
-        let place = table.find(crate::contract::token_of(&key), &key).unwrap();
-        table.remove(place);
+        let slot_ref = table.find(crate::contract::token_of(&key), &key).unwrap();
+        table.remove(slot_ref);
     }
     table.compact(1_000);
     assert!(!table.is_sparse(), "two steps a removal suffice");
@@ -164,16 +164,16 @@ fn totals_follow_values_of_any_length() {
     for (len, expires) in
         [(5, 0), (6, 0), (9_000, 0), (20_000, 0), (300_000, 0), (5, 9), (6, 9), (0, 0)]
     {
-        let place = table.find(token, key).unwrap();
+        let slot_ref = table.find(token, key).unwrap();
         record.value = Some(&value[..len]);
         record.expires_at = (expires > 0).then(|| WallTime::from_millis(expires));
-        table.overwrite(place, &record);
+        table.overwrite(slot_ref, &record);
         table.assert_invariants();
-        let place = table.find(token, key).unwrap();
-        table.free_value(place);
+        let slot_ref = table.find(token, key).unwrap();
+        table.free_value(slot_ref);
         table.assert_invariants();
-        let place = table.find(token, key).unwrap();
-        table.overwrite(place, &record);
+        let slot_ref = table.find(token, key).unwrap();
+        table.overwrite(slot_ref, &record);
         table.assert_invariants();
     }
 }
@@ -198,9 +198,9 @@ fn keys_with_colliding_tokens_are_found() {
     assert_eq!(scan_all(&table, 1).len() as u64, count);
     for number in (0..1_500_u64).rev() {
         let key = number.to_be_bytes();
-        let place = table.find(same(&key), &key).unwrap();
-        assert_eq!(table.item(place).key(), key);
-        table.remove(place);
+        let slot_ref = table.find(same(&key), &key).unwrap();
+        assert_eq!(table.item(slot_ref).key(), key);
+        table.remove(slot_ref);
         assert!(table.find(same(&key), &key).is_none());
     }
     assert_eq!(table.totals(), &Totals::default());
@@ -238,17 +238,17 @@ fn prefetch_changes_nothing() {
 fn hash_tagged_keys_need_no_extra_memory() {
     const COUNT: usize = 200_000;
     let uniform = filled(COUNT, uniform_tokens(1));
-    let crowded = filled(COUNT, clustered_tokens(1));
-    for table in [&uniform, &crowded] {
+    let clustered = filled(COUNT, clustered_tokens(1));
+    for table in [&uniform, &clustered] {
         table.assert_invariants();
         assert!(table.directory.node_len_max() <= 4_096);
         let keys = scan_all(table, 1_000);
         assert_eq!(keys.len(), COUNT);
         assert!(keys.is_sorted());
     }
-    let (one, other) = (uniform.memory_bytes() as f64, crowded.memory_bytes() as f64);
+    let (one, other) = (uniform.memory_bytes() as f64, clustered.memory_bytes() as f64);
     assert!(other / one < 1.02, "{other} bytes of one tag, {one} of none");
-    let (one, other) = (uniform.directory.segment_count(), crowded.directory.segment_count());
+    let (one, other) = (uniform.directory.segment_count(), clustered.directory.segment_count());
     assert!(other <= one + one / 5, "{other} segments of one tag, {one} of none");
 }
 
@@ -288,8 +288,8 @@ fn drawn_shares(tokens: impl Iterator<Item = u64>, count: usize) -> Vec<f64> {
     let mut drawn = BTreeMap::new();
     let (mut hit_count, mut miss_count) = (0, 0);
     while hit_count < count * DRAWS_PER_KEY {
-        if let Some(place) = table.draw(&mut rng) {
-            *drawn.entry(table.item(place).key().to_vec()).or_insert(0_u32) += 1;
+        if let Some(slot_ref) = table.draw(&mut rng) {
+            *drawn.entry(table.item(slot_ref).key().to_vec()).or_insert(0_u32) += 1;
             hit_count += 1;
         } else {
             miss_count += 1;
@@ -306,8 +306,8 @@ fn sampling_is_uniform_in_clustered_segments() {
     for count in [5, 300, 1_000, 5_000] {
         let mixed = uniform_tokens(7).take(count / 10).chain(clustered_tokens(8));
         let uniform = drawn_shares(uniform_tokens(7), count);
-        let crowded = drawn_shares(clustered_tokens(8), count);
-        for shares in [uniform, crowded, drawn_shares(mixed, count)] {
+        let clustered = drawn_shares(clustered_tokens(8), count);
+        for shares in [uniform, clustered, drawn_shares(mixed, count)] {
             let is_fair = |share: &f64| (0.25..2.5).contains(share);
             assert!(shares.iter().all(is_fair), "{shares:?} of {count} keys");
         }
@@ -366,13 +366,13 @@ fn search_wraps_around_to_the_remaining_key() {
     let tokens: BTreeSet<u64> = clustered_tokens(9).take(20_000).collect();
     let kept = *tokens.iter().nth(777).unwrap();
     for token in tokens.iter().filter(|token| **token != kept) {
-        let place = table.find(Token(*token), &token.to_be_bytes()).unwrap();
-        table.remove(place);
+        let slot_ref = table.find(Token(*token), &token.to_be_bytes()).unwrap();
+        table.remove(slot_ref);
     }
     let mut rng = Rng::with_seed(1);
     for _ in 0..100 {
-        let place = table.first_place(rng.u64(..), rng.usize(..), 100, |_| true).unwrap();
-        assert_eq!(table.item(place).key(), kept.to_be_bytes());
+        let slot_ref = table.find_first(rng.u64(..), rng.usize(..), 100, |_| true).unwrap();
+        assert_eq!(table.item(slot_ref).key(), kept.to_be_bytes());
     }
 }
 
@@ -388,11 +388,11 @@ proptest! {
         let mut rng = Rng::with_seed(seed);
         let mut table = table(leading_bytes);
         let mut model = BTreeSet::new();
-        for (crowd, is_insertion, count) in steps {
+        for (clustering, is_insertion, count) in steps {
             for _ in 0..count {
                 // The tokens are uniform, share a 14-bit prefix, share a 40-bit prefix, or are
                 // adjacent.
-                let token = match crowd {
+                let token = match clustering {
                     0 => rng.u64(..),
                     1 => 0x3001 << 50 | rng.u64(..) >> 14,
                     2 => 0x3001 << 50 | 77 << 24 | rng.u64(..) >> 40,
@@ -402,8 +402,8 @@ proptest! {
                 let found = table.find(Token(token), &key);
                 prop_assert_eq!(found.is_some(), model.contains(&token));
                 match found {
-                    Some(place) if !is_insertion => {
-                        table.remove(place);
+                    Some(slot_ref) if !is_insertion => {
+                        table.remove(slot_ref);
                         model.remove(&token);
                     }
                     None if is_insertion => {

@@ -17,14 +17,14 @@ use super::event::Event;
 use super::options::Backend;
 use super::store;
 use super::world::World;
-use crate::history::shown;
+use crate::history::logical_value;
 
 /// Time needed for the backup request to reach all nodes.
-const ASKED_WITHIN: Duration = Duration::from_millis(20);
+const REQUEST_DELAY_MAX: Duration = Duration::from_millis(20);
 /// Interval between the steps of a backup.
-const STEP: Duration = Duration::from_millis(5);
+const STEP_INTERVAL: Duration = Duration::from_millis(5);
 /// Time limit for a backup of a healthy cluster.
-const TAKEN_MAX: Duration = Duration::from_secs(20);
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The backups of a run.
 #[derive(Default)]
@@ -35,27 +35,27 @@ pub(super) struct Backups {
 
 /// A backup of all nodes.
 pub(super) struct Backup {
-    pub(super) begun: Instant,
-    pub(super) ended: Instant,
+    pub(super) started_at: Instant,
+    pub(super) completed_at: Instant,
     /// Highest write timestamp that the backup includes.
     pub(super) cut: Timestamp,
     window: Window,
     /// The run number of each node's process.
     runs: Vec<u64>,
-    parts: Vec<Part>,
+    parts: Vec<NodeProgress>,
     copies: Vec<ShardCopy<SimulatedDisk>>,
 }
 
 /// One node's progress in a backup.
-enum Part {
+enum NodeProgress {
     /// The node waits until every other node's clock has passed the cut, and then for free space to
     /// roll its logs. `rolled` counts the logs rolled so far.
-    Begun {
+    Started {
         rolled: usize,
     },
     /// The node waits for its logs to become durable up to these positions.
     Rolled(Vec<LogPosition>),
-    Taken,
+    Copied,
 }
 
 impl Backup {
@@ -63,38 +63,40 @@ impl Backup {
     pub(super) fn restore(&self) -> BTreeMap<Vec<u8>, (Version, Vec<u8>)> {
         let mut records: BTreeMap<Vec<u8>, (Version, bool, Vec<u8>)> = BTreeMap::new();
         let restored = read_copies(&self.copies, self.window, &mut |mutation| {
-            let value =
-                shown(mutation.value_type, mutation.value.expect("only values are restored"));
-            let has_ended = mutation.expires_at.is_some_and(|at| at <= self.cut.wall());
-            let known = records.entry(mutation.key.to_vec()).or_default();
-            if known.0 < mutation.version {
-                *known = (mutation.version, has_ended, value);
+            let value = logical_value(
+                mutation.value_type,
+                mutation.value.expect("only values are restored"),
+            );
+            let is_expired = mutation.expires_at.is_some_and(|at| at <= self.cut.wall());
+            let newest = records.entry(mutation.key.to_vec()).or_default();
+            if newest.0 < mutation.version {
+                *newest = (mutation.version, is_expired, value);
             }
         });
         let restored = restored.expect("a backup can be read");
         assert_eq!((restored.damaged_count, restored.missing_count), (0, 0), "a backup is sound");
         // Expired records are also restored, but are not visible to clients.
-        let records = records.into_iter().filter(|(_, (_, has_ended, _))| !has_ended);
+        let records = records.into_iter().filter(|(_, (_, is_expired, _))| !is_expired);
         records.map(|(key, (version, _, value))| (key, (version, value))).collect()
     }
 }
 
 impl World {
     /// Starts a backup of all nodes. Returns `false` if a backup is not currently possible.
-    pub(super) fn begin_backup(&mut self) -> bool {
-        let has_logs =
+    pub(super) fn start_backup(&mut self) -> bool {
+        let has_durable_wal =
             self.options.backend == Backend::File && self.options.durability == Durability::Commit;
         // A backup waits for every clock to reach the fastest one, so large clock jumps rule it
         // out.
-        let has_clocks = self.options.faults.wild_jump.is_none();
-        let are_all_there = (0..self.nodes.len()).all(|node| {
+        let has_bounded_clocks = self.options.faults.wild_jump.is_none();
+        let are_all_healthy = (0..self.nodes.len()).all(|node| {
             let it = &self.nodes[node];
             let is_member = it.process.as_ref().is_some_and(|process| process.own().is_some());
-            is_member && !it.is_paused && !it.is_doomed && !it.is_rotten
+            is_member && !it.is_paused && !it.has_failed_wal && !it.is_corrupted
         });
-        if !has_logs
-            || !has_clocks
-            || !are_all_there
+        if !has_durable_wal
+            || !has_bounded_clocks
+            || !are_all_healthy
             || self.departure.is_some()
             || self.backups.in_progress.is_some()
         {
@@ -102,7 +104,7 @@ impl World {
         }
         let wall = (0..self.nodes.len()).map(|node| self.node_now(node).wall).max();
         let wall = wall.unwrap_or(WallTime::EPOCH);
-        let cut = Timestamp::last_of(wall + self.options.drift_max + ASKED_WITHIN);
+        let cut = Timestamp::last_of(wall + self.options.drift_max + REQUEST_DELAY_MAX);
         for node in &mut self.nodes {
             let process = node.process.as_mut().expect("all nodes are running");
             process.stores_mut().into_iter().for_each(|(_, store)| store.pin());
@@ -111,14 +113,14 @@ impl World {
         let window = flushes.fold(Window::up_to(cut), Window::after_flush);
         self.backups.in_progress = Some(Backup {
             window,
-            begun: self.now,
-            ended: self.now,
+            started_at: self.now,
+            completed_at: self.now,
             cut,
             runs: self.nodes.iter().map(|it| it.run).collect(),
-            parts: self.nodes.iter().map(|_| Part::Begun { rolled: 0 }).collect(),
+            parts: self.nodes.iter().map(|_| NodeProgress::Started { rolled: 0 }).collect(),
             copies: Vec::new(),
         });
-        self.after(STEP, Event::Backup);
+        self.after(STEP_INTERVAL, Event::Backup);
         true
     }
 
@@ -126,11 +128,14 @@ impl World {
     pub(super) fn back_up(&mut self) {
         // First wait for any backup that started during the fault phase.
         let is_idle = |world: &Self| world.backups.in_progress.is_none();
-        assert!(self.run_until(TAKEN_MAX, is_idle), "a backup is never taken");
-        let before = self.backups.done.len();
-        if self.begin_backup() {
-            assert!(self.run_until(TAKEN_MAX, is_idle), "a backup is never taken");
-            assert!(self.backups.done.len() > before, "a healthy cluster abandons a backup");
+        assert!(self.run_until(BACKUP_TIMEOUT, is_idle), "a backup is never taken");
+        let previous_count = self.backups.done.len();
+        if self.start_backup() {
+            assert!(self.run_until(BACKUP_TIMEOUT, is_idle), "a backup is never taken");
+            assert!(
+                self.backups.done.len() > previous_count,
+                "a healthy cluster abandons a backup"
+            );
         }
     }
 
@@ -138,28 +143,32 @@ impl World {
     /// the membership has changed.
     pub(super) fn advance_backup(&mut self) {
         let Some(mut backup) = self.backups.in_progress.take() else { return };
-        let is_same = self.nodes.iter().map(|it| it.run).eq(backup.runs.iter().copied())
-            && self.nodes.iter().all(|it| it.process.is_some())
-            && self.departure.is_none();
+        let is_cluster_unchanged =
+            self.nodes.iter().map(|it| it.run).eq(backup.runs.iter().copied())
+                && self.nodes.iter().all(|it| it.process.is_some())
+                && self.departure.is_none();
         for node in 0..self.nodes.len() {
             let is_same_process = self.nodes[node].run == backup.runs[node];
-            if !is_same && is_same_process && !matches!(backup.parts[node], Part::Taken) {
+            if !is_cluster_unchanged
+                && is_same_process
+                && !matches!(backup.parts[node], NodeProgress::Copied)
+            {
                 let stores = self.nodes[node].process.as_mut().map(|it| it.stores_mut());
                 stores.into_iter().flatten().for_each(|(_, store)| store.unpin());
-            } else if is_same && !self.nodes[node].is_paused {
+            } else if is_cluster_unchanged && !self.nodes[node].is_paused {
                 self.back_up_node(node, &mut backup);
                 self.run_iteration(node);
             }
         }
-        if !is_same {
+        if !is_cluster_unchanged {
             self.report.count("abandoned backups");
-        } else if backup.parts.iter().all(|it| matches!(it, Part::Taken)) {
-            backup.ended = self.now;
+        } else if backup.parts.iter().all(|it| matches!(it, NodeProgress::Copied)) {
+            backup.completed_at = self.now;
             self.report.count("backups");
             self.backups.done.push(backup);
         } else {
             self.backups.in_progress = Some(backup);
-            self.after(STEP, Event::Backup);
+            self.after(STEP_INTERVAL, Event::Backup);
         }
     }
 
@@ -170,7 +179,7 @@ impl World {
         // Running another node may have triggered a cluster-wide power failure.
         let Some(process) = &mut it.process else { return };
         match &mut backup.parts[node] {
-            Part::Begun { rolled } => {
+            NodeProgress::Started { rolled } => {
                 if now.wall <= backup.cut.wall() + self.options.drift_max {
                     return;
                 }
@@ -186,16 +195,16 @@ impl World {
                     store.request_commit();
                     store.appended()
                 });
-                backup.parts[node] = Part::Rolled(positions.collect());
+                backup.parts[node] = NodeProgress::Rolled(positions.collect());
             }
-            Part::Rolled(positions) => {
+            NodeProgress::Rolled(positions) => {
                 let mut stores = process.stores_mut();
                 if !stores.iter().zip(&*positions).all(|((_, store), at)| store.durable() >= *at) {
                     return;
                 }
                 let count = self.options.layouts[node].shards;
                 // Snapshots of earlier releases record the token key from before the node joined.
-                let has_own_key = self.options.is_upgraded && !self.options.has_epilogue;
+                let has_own_key = self.options.has_upgrades && !self.options.has_epilogue;
                 for (shard, store) in &mut stores {
                     let names = store.record_files().expect("its records are in files");
                     let disk = copy_files(&it.disks[usize::from(*shard)], &names);
@@ -203,9 +212,9 @@ impl World {
                     backup.copies.push(store::copy(shard, disk));
                     store.unpin();
                 }
-                backup.parts[node] = Part::Taken;
+                backup.parts[node] = NodeProgress::Copied;
             }
-            Part::Taken => {}
+            NodeProgress::Copied => {}
         }
     }
 }

@@ -46,11 +46,11 @@ pub(super) struct Departure {
     id: MemberId,
     /// The member's node ID.
     own: Option<NodeId>,
-    how: DepartureKind,
+    kind: DepartureKind,
     /// The highest epoch seen on any node. That node may have died before persisting it.
     seen: u64,
     /// A second member whose removal the operator requested by mistake.
-    mistaken: Option<Mistaken>,
+    mistaken: Option<MistakenRemoval>,
     /// The other node on the minority side of the partition.
     partner: Option<usize>,
     /// A previously removed member and its node ID. Its data counts as lost until this departure
@@ -60,7 +60,7 @@ pub(super) struct Departure {
 
 /// A healthy member whose removal was requested by mistake.
 #[derive(Clone, Copy, Debug)]
-struct Mistaken {
+struct MistakenRemoval {
     node: usize,
     id: MemberId,
     own: Option<NodeId>,
@@ -74,42 +74,43 @@ impl Departure {
 
     /// Returns `true` if the node is healthy but is being removed without transferring its data.
     pub(super) fn is_removed_alive(&self, node: usize) -> bool {
-        self.how == DepartureKind::IsCutOff && self.node == node
+        self.kind == DepartureKind::IsCutOff && self.node == node
     }
 }
 
 impl World {
     /// Starts a membership change unless one is in progress. Returns `true` if it started one.
     pub(super) fn change_members(&mut self, node: usize) -> bool {
-        let are_all_there = self.running().count() == self.options.node_count
+        let are_all_members = self.running().count() == self.options.node_count
             && self.running().all(|(_, process)| process.own().is_some());
         // A former member that is still rejoining cannot leave yet.
         let topologies = self.running().filter_map(|(_, process)| process.topology());
         let newest = topologies.max_by_key(|it| it.epoch);
         let is_member = newest.is_some_and(|it| it.member(self.nodes[node].id(node)).is_some());
-        if self.departure.is_some() || !are_all_there || !is_member || self.options.node_count < 2 {
+        if self.departure.is_some() || !are_all_members || !is_member || self.options.node_count < 2
+        {
             return false;
         }
         let can_die = self.options.node_count > 2;
-        let how = match self.trouble.rng.u8(..8) {
+        let kind = match self.injector.rng.u8(..8) {
             0 if !self.may_stop(node) => return false,
             0 => {
                 // A different weight ends the even-ranges layout; a later change may restore it.
                 let weights = if self.options.weight == 1 { [1, 1, 4] } else { [4, 16, 40] };
-                self.nodes[node].weight = weights[self.trouble.rng.usize(..3)];
+                self.nodes[node].weight = weights[self.injector.rng.usize(..3)];
                 self.stop(node, false);
-                self.start_later(node, 1_000);
+                self.schedule_start(node, 1_000);
                 self.report.count("changes: Weight");
                 return true;
             }
             1 => DepartureKind::MayStay,
-            2 | 3 if can_die && self.may_lose(node) => DepartureKind::IsRemoved,
+            2 | 3 if can_die && self.may_lose_data(node) => DepartureKind::IsRemoved,
             // If losses exceed the guaranteed tolerance, the member has to be removed first.
-            4 if can_die && self.may_lose(node) && self.options.is_within_tolerance => {
+            4 if can_die && self.may_lose_data(node) && self.options.is_within_tolerance => {
                 DepartureKind::IsReplaced
             }
             7 if self.options.node_count > 4
-                && self.may_lose(node)
+                && self.may_lose_data(node)
                 && self.options.is_within_tolerance =>
             {
                 DepartureKind::IsCutOff
@@ -119,26 +120,26 @@ impl World {
             }
             _ => DepartureKind::Leaves,
         };
-        self.report.count(&format!("changes: {how:?}"));
+        self.report.count(&format!("changes: {kind:?}"));
         let own = self.nodes[node].process.as_ref().and_then(Process::own);
         let id = self.nodes[node].id(node);
         let (seen, mistaken, partner, lost) = (0, None, None, None);
-        let mut departure = Departure { node, id, own, how, seen, mistaken, partner, lost };
-        if how == DepartureKind::IsCutOff {
-            let other = (node + self.trouble.rng.usize(1..self.options.node_count))
+        let mut departure = Departure { node, id, own, kind, seen, mistaken, partner, lost };
+        if kind == DepartureKind::IsCutOff {
+            let other = (node + self.injector.rng.usize(1..self.options.node_count))
                 % self.options.node_count;
             departure.partner = Some(other);
             // The other members do not wait for its data.
             self.loss_tracker.lose(self.now, node, own);
             self.cut_off([node, other]);
         }
-        self.trace.say(self.now, || format!("{departure:?}"));
+        self.trace.log(self.now, || format!("{departure:?}"));
         self.departure = Some(departure);
-        if matches!(how, DepartureKind::IsRemoved | DepartureKind::IsReplaced) {
+        if matches!(kind, DepartureKind::IsRemoved | DepartureKind::IsReplaced) {
             self.stop(node, true);
             self.loss_tracker.lose(self.now, node, own);
             let replaces =
-                if how == DepartureKind::IsReplaced { format!("n{node}") } else { String::new() };
+                if kind == DepartureKind::IsReplaced { format!("n{node}") } else { String::new() };
             self.renew(node, &replaces);
         }
         self.advance_departure();
@@ -148,35 +149,35 @@ impl World {
     /// Performs the next step of the current departure.
     pub(super) fn advance_departure(&mut self) {
         let Some(departure) = self.departure else { return };
-        let Departure { node, id, own, how, seen, .. } = departure;
-        if matches!(how, DepartureKind::MoreReplicas | DepartureKind::FewerReplicas) {
-            return self.advance_replication_change(how == DepartureKind::MoreReplicas);
+        let Departure { node, id, own, kind, seen, .. } = departure;
+        if matches!(kind, DepartureKind::MoreReplicas | DepartureKind::FewerReplicas) {
+            return self.advance_replication_change(kind == DepartureKind::MoreReplicas);
         }
         // The operator trusts the other nodes, and the departing process if it reports having left
         // or is still a member.
-        let believed = self
+        let trusted = self
             .running()
             .filter(|(at, process)| *at != node || process.has_left || process.own().is_some());
-        let topologies = believed.filter_map(|(_, process)| process.topology());
+        let topologies = trusted.filter_map(|(_, process)| process.topology());
         let newest = topologies.max_by_key(|it| it.epoch);
         let member = newest.and_then(|it| it.member(id)).map(|it| it.node);
-        let is_in = |list: fn(&Topology) -> &[u16]| {
+        let is_listed = |list: fn(&Topology) -> &[u16]| {
             newest.zip(member).is_some_and(|(it, member)| list(it).contains(&member))
         };
-        let (is_leaving, is_given_up) = (is_in(|it| &it.leaving), is_in(|it| &it.gone));
+        let (is_leaving, is_removed) = (is_listed(|it| &it.leaving), is_listed(|it| &it.gone));
         let epoch = newest.map(|it| it.epoch);
-        self.trace.say(self.now, || {
-            format!("operator looks after n{node}, {how:?}: epoch {epoch:?}, leaving {is_leaving}")
+        self.trace.log(self.now, || {
+            format!("operator looks after n{node}, {kind:?}: epoch {epoch:?}, leaving {is_leaving}")
         });
         if epoch.is_some() && member.is_none() {
-            if let Some(Mistaken { node: other, id, own: its }) = departure.mistaken {
-                let (is_alive, how) = (how == DepartureKind::IsCutOff, DepartureKind::Stays);
+            if let Some(MistakenRemoval { node: other, id, own: victim }) = departure.mistaken {
+                let (is_alive, kind) = (kind == DepartureKind::IsCutOff, DepartureKind::Stays);
                 let lost = Some((node, own));
                 // Votes for the removal expire with the next epoch.
                 let seen = epoch.map_or(seen, |epoch| epoch + 1);
                 let (mistaken, partner) = (None, None);
                 let departure =
-                    Departure { node: other, id, own: its, how, seen, mistaken, partner, lost };
+                    Departure { node: other, id, own: victim, kind, seen, mistaken, partner, lost };
                 self.departure = Some(departure);
                 if is_alive {
                     self.stop(node, false);
@@ -184,31 +185,31 @@ impl World {
                 }
                 return self.after(CHECK_INTERVAL, Event::Operator);
             }
-            self.end_departure(departure);
+            self.complete_departure(departure);
             // Other members now hold its data.
             self.loss_tracker.heal(self.now, node, own);
             if matches!(
-                how,
+                kind,
                 DepartureKind::Leaves
                     | DepartureKind::MayStay
                     | DepartureKind::Stays
                     | DepartureKind::IsCutOff
             ) {
-                self.leave_place(node, own);
+                self.retire_member(node, own);
             }
             return;
         }
         // An earlier request may still make the member leave.
         let is_settled = !is_leaving && !self.running().any(|(_, process)| process.has_orders());
-        if how == DepartureKind::Stays && epoch.is_some_and(|epoch| epoch >= seen) && is_settled {
-            return self.end_departure(departure);
+        if kind == DepartureKind::Stays && epoch.is_some_and(|epoch| epoch >= seen) && is_settled {
+            return self.complete_departure(departure);
         }
         let seen = epoch.map_or(seen, |epoch| epoch.max(seen));
         self.departure = Some(Departure { seen, ..departure });
         self.after(CHECK_INTERVAL, Event::Operator);
-        let change = match how {
-            DepartureKind::MayStay if is_leaving && self.trouble.rng.bool() => {
-                self.departure = Some(Departure { how: DepartureKind::Stays, seen, ..departure });
+        let change = match kind {
+            DepartureKind::MayStay if is_leaving && self.injector.rng.bool() => {
+                self.departure = Some(Departure { kind: DepartureKind::Stays, seen, ..departure });
                 Change::Stay(id.0)
             }
             DepartureKind::Stays if is_leaving => Change::Stay(id.0),
@@ -217,33 +218,33 @@ impl World {
             DepartureKind::Leaves | DepartureKind::MayStay if !is_leaving => {
                 Change::Leave(id.0, true)
             }
-            DepartureKind::IsRemoved | DepartureKind::IsCutOff if !is_given_up => {
+            DepartureKind::IsRemoved | DepartureKind::IsCutOff if !is_removed => {
                 Change::Remove(id.0)
             }
             DepartureKind::IsRemoved | DepartureKind::IsCutOff | DepartureKind::IsReplaced
-                if is_given_up =>
+                if is_removed =>
             {
                 return self.remove_another_by_mistake(node);
             }
             _ => return,
         };
-        self.ask_any(change, Some(id));
+        self.request_change(change, Some(id));
     }
 
     /// Restarts a replacement node as an ordinary joining node. The member is being removed instead
     /// of replaced, and the cluster rejects the replacement of an unknown member (seed 0x7e562).
     pub(super) fn abandon_replacement(&mut self, id: MemberId) {
-        let is_replaced = |it: &Departure| it.id == id && it.how == DepartureKind::IsReplaced;
+        let is_replaced = |it: &Departure| it.id == id && it.kind == DepartureKind::IsReplaced;
         let Some(Departure { node, .. }) = self.departure.filter(is_replaced) else { return };
         self.nodes[node].replaces.clear();
         if self.nodes[node].process.as_ref().is_some_and(|it| it.own().is_none()) {
             self.stop(node, false);
-            self.start_later(node, 500);
+            self.schedule_start(node, 500);
         }
     }
 
     /// Marks a departure as complete.
-    fn end_departure(&mut self, departure: Departure) {
+    fn complete_departure(&mut self, departure: Departure) {
         self.departure = None;
         if let Some((node, own)) = departure.lost {
             self.loss_tracker.heal(self.now, node, own);
@@ -255,67 +256,72 @@ impl World {
     /// of the time.
     fn remove_another_by_mistake(&mut self, node: usize) {
         let Some(departure) = self.departure.filter(|it| it.mistaken.is_none()) else { return };
-        let any = self.trouble.rng.usize(..self.options.node_count);
-        let is_rare = departure.partner.is_none() && self.trouble.rng.bool();
+        let any = self.injector.rng.usize(..self.options.node_count);
+        let is_skipped = departure.partner.is_none() && self.injector.rng.bool();
         let other = departure.partner.unwrap_or(any);
         let own = self.nodes[other].process.as_ref().and_then(Process::own);
-        if !self.options.is_within_tolerance || other == node || own.is_none() || is_rare {
+        if !self.options.is_within_tolerance || other == node || own.is_none() || is_skipped {
             return;
         }
         // The nodes of the majority under test must remain members (seed 0x861d4).
         if self.majority.contains(&other) {
             return;
         }
-        let mistaken = Mistaken { node: other, id: self.nodes[other].id(other), own };
+        let mistaken = MistakenRemoval { node: other, id: self.nodes[other].id(other), own };
         self.departure = Some(Departure { mistaken: Some(mistaken), ..departure });
         self.report.count("changes: a mistake");
-        self.trace.say(self.now, || format!("operator takes n{other} for the one that is dead"));
-        self.ask_any(Change::Remove(mistaken.id.0), Some(mistaken.id));
+        self.trace.log(self.now, || format!("operator takes n{other} for the one that is dead"));
+        self.request_change(Change::Remove(mistaken.id.0), Some(mistaken.id));
     }
 
     /// Requests a change from any member except `except`.
-    pub(super) fn ask_any(&mut self, change: Change, except: Option<MemberId>) {
-        let is_asked = |(at, process): &(usize, &Process)| {
+    pub(super) fn request_change(&mut self, change: Change, except: Option<MemberId>) {
+        let is_candidate = |(at, process): &(usize, &Process)| {
             let is_other = Some(self.nodes[*at].id(*at)) != except;
             process.own().is_some() && !self.nodes[*at].is_paused && is_other
         };
-        let asked: Vec<usize> = self.running().filter(is_asked).map(|(at, _)| at).collect();
-        if asked.is_empty() {
+        let candidates: Vec<usize> =
+            self.running().filter(is_candidate).map(|(at, _)| at).collect();
+        if candidates.is_empty() {
             return;
         }
-        let at = asked[self.trouble.rng.usize(..asked.len())];
+        let at = candidates[self.injector.rng.usize(..candidates.len())];
         let now = self.node_now(at);
         let accepts_loss = !self.options.is_within_tolerance;
-        self.nodes[at].process.as_mut().expect("the node is running").order(now, change, accepts_loss);
+        self.nodes[at].process.as_mut().expect("the node is running").order(
+            now,
+            change,
+            accepts_loss,
+        );
         self.run_iteration(at);
     }
 
     /// Raises the replication factor by one until all slots have the extra replica or the operator
     /// cancels the change, and then restores the original value.
-    fn advance_replication_change(&mut self, are_more: bool) {
-        let usual = self.options.replica_count;
+    fn advance_replication_change(&mut self, is_raising: bool) {
+        let original = self.options.replica_count;
         let topologies = self.running().filter_map(|(_, process)| process.topology());
         let newest = topologies.max_by_key(|it| it.epoch);
-        let known = newest.map_or(usual, |it| it.replica_count);
-        let are_there = newest.is_some_and(|it| it.moving_count() == 0);
-        if !are_more && known == usual {
+        let current = newest.map_or(original, |it| it.replica_count);
+        let is_rebalanced = newest.is_some_and(|it| it.moving_count() == 0);
+        if !is_raising && current == original {
             self.departure = None;
             return;
         }
         self.after(CHECK_INTERVAL, Event::Operator);
-        if are_more && known == usual {
-            self.ask_any(Change::Replicas(usual + 1, 0), None);
-        } else if !are_more || are_there || self.trouble.rng.u8(..8) == 0 {
+        if is_raising && current == original {
+            self.request_change(Change::Replicas(original + 1, 0), None);
+        } else if !is_raising || is_rebalanced || self.injector.rng.u8(..8) == 0 {
             if let Some(departure) = &mut self.departure {
-                departure.how = DepartureKind::FewerReplicas;
+                departure.kind = DepartureKind::FewerReplicas;
             }
-            self.ask_any(Change::Replicas(usual, usual / 2 + 1), None);
+            self.request_change(Change::Replicas(original, original / 2 + 1), None);
         }
     }
 
     /// Stops the process of a member that has left. No data is lost, because other members hold all
     /// of it.
-    fn leave_place(&mut self, node: usize, own: Option<NodeId>) {
+    fn retire_member(&mut self, node: usize, own: Option<NodeId>) {
         self.stop(node, false);
         self.loss_tracker.heal(self.now, node, own);
         self.renew(node, "");

@@ -9,7 +9,7 @@ use gridkv_cluster::{Instant, Token, WallTime};
 
 use crate::driver::Call;
 use crate::event::Event;
-use crate::history::{Class, Ending, Kind, Ledger, Operation, Value};
+use crate::history::{Class, History, Kind, OpOutcome, Operation, Value};
 use crate::options::Options;
 use crate::stream::stream;
 use crate::world::{WALL_START, World};
@@ -33,8 +33,8 @@ pub(super) struct Clients {
     think_max: Duration,
     value_bytes_max: usize,
     has_expiry: bool,
-    is_aimed: bool,
-    change_percent: u8,
+    is_targeted: bool,
+    write_percent: u8,
     weak_percent: u8,
     next_value: u64,
     pub(super) is_on: bool,
@@ -56,9 +56,9 @@ pub(super) fn token_of_key(number: usize) -> Token {
 impl Clients {
     pub(super) fn new(options: &Options) -> Self {
         let mut rng = stream(options.seed, "clients");
-        let mixed_of_ten = if options.is_aimed { 2 } else { 4 };
+        let mixed_tenths = if options.is_targeted { 2 } else { 4 };
         let class = |rng: &mut Rng| match rng.u8(..10) {
-            number if number < mixed_of_ten => Class::Mixed,
+            number if number < mixed_tenths => Class::Mixed,
             ..8 => Class::Register,
             _ => Class::Counter,
         };
@@ -76,8 +76,8 @@ impl Clients {
             think_max: options.think_max,
             value_bytes_max: options.value_bytes_max,
             has_expiry: options.has_expiry,
-            is_aimed: options.is_aimed,
-            change_percent: options.change_percent,
+            is_targeted: options.is_targeted,
+            write_percent: options.write_percent,
             weak_percent: options.weak_percent,
             next_value: 1,
             is_on: false,
@@ -90,8 +90,8 @@ impl Clients {
     }
 
     /// Returns `true` once the run has as many operations as the checkers can handle.
-    fn is_enough(&self, ledger: &Ledger) -> bool {
-        ledger.operations.len() >= OPERATION_COUNT_MAX
+    fn is_history_full(&self, history: &History) -> bool {
+        history.operations.len() >= OPERATION_COUNT_MAX
     }
 
     /// Marks a client as idle after its operation.
@@ -120,8 +120,8 @@ impl Clients {
         match class {
             Class::Counter if percent < 70 => Kind::Increment,
             Class::Counter => Kind::Read,
-            Class::Register if self.is_aimed && percent >= self.change_percent => Kind::Read,
-            Class::Register if self.is_aimed => match self.rng.u8(..100) {
+            Class::Register if self.is_targeted && percent >= self.write_percent => Kind::Read,
+            Class::Register if self.is_targeted => match self.rng.u8(..100) {
                 0..70 => Kind::Append,
                 70..77 => Kind::Write,
                 77..82 => Kind::Delete,
@@ -151,7 +151,7 @@ impl Clients {
     fn level(&mut self, class: Class, kind: Kind, replica_count: u8) -> Level {
         let is_weak =
             class == Class::Mixed || (kind == Kind::Read && self.rng.u8(..100) < self.weak_percent);
-        if !is_weak || kind.is_change() {
+        if !is_weak || kind.is_read_modify_write() {
             return Level::Linearizable;
         }
         match self.rng.u8(..20) {
@@ -178,9 +178,9 @@ impl Clients {
             Kind::Append => self.value(false),
             Kind::Read | Kind::Delete | Kind::Increment | Kind::Flush => Vec::new(),
         };
-        let sets = matches!(kind, Kind::Write | Kind::SetIfAbsent | Kind::CompareAndSet);
+        let sets_value = matches!(kind, Kind::Write | Kind::SetIfAbsent | Kind::CompareAndSet);
         let lifetime_max_ms = if self.rng.bool() { 1_000 } else { 8_000 };
-        let expires_at = (expires && sets)
+        let expires_at = (expires && sets_value)
             .then(|| wall + Duration::from_millis(self.rng.u64(100..lifetime_max_ms)));
         Operation {
             client,
@@ -196,14 +196,14 @@ impl Clients {
             invoked: Instant::ZERO,
             completed: None,
             before: None,
-            ending: Ending::None,
+            outcome: OpOutcome::None,
         }
     }
 }
 
 impl World {
     /// Starts all clients and the background scan.
-    pub(super) fn begin_clients(&mut self) {
+    pub(super) fn start_clients(&mut self) {
         self.clients.is_on = true;
         self.after(Duration::ZERO, Event::Scan);
         for client in 0..self.options.client_count {
@@ -214,20 +214,21 @@ impl World {
 
     /// Starts a client's next operation, possibly after moving the client to another node.
     pub(super) fn on_client(&mut self, client: usize) {
-        let is_enough = self.clients.is_enough(&self.ledger);
+        let is_history_full = self.clients.is_history_full(&self.history);
         // The final checks do not belong to any client.
-        let is_free = self.clients.list.get(client).is_some_and(|it| !it.is_busy);
-        if !self.clients.is_on || is_enough || !is_free {
+        let is_idle = self.clients.list.get(client).is_some_and(|it| !it.is_busy);
+        if !self.clients.is_on || is_history_full || !is_idle {
             return;
         }
         let node = self.clients.list[client].node;
-        let can = |it: &super::world::Node| it.process.is_some() && !it.is_paused;
-        let moves = self.clients.rng.u8(..100) < if can(&self.nodes[node]) { 1 } else { 30 };
-        if moves {
+        let is_available = |it: &super::world::Node| it.process.is_some() && !it.is_paused;
+        let switches_node =
+            self.clients.rng.u8(..100) < if is_available(&self.nodes[node]) { 1 } else { 30 };
+        if switches_node {
             self.clients.list[client].node = self.clients.rng.usize(..self.options.node_count);
         }
         let node = self.clients.list[client].node;
-        if !can(&self.nodes[node]) {
+        if !is_available(&self.nodes[node]) {
             let pause = self.clients.think() + Duration::from_millis(20);
             return self.after(pause, Event::Client(client));
         }
@@ -235,7 +236,7 @@ impl World {
         let operation = self.clients.draw(client, &self.options, wall);
         self.clients.list[client].is_busy = true;
         let (key, kind, level) = (operation.key, operation.kind, operation.level);
-        self.begin(operation);
+        self.start_operation(operation);
         if kind == Kind::Write
             && level != Level::Linearizable
             && self.options.faults.power_cut.is_some()
@@ -249,9 +250,9 @@ impl World {
     pub(super) fn write_concurrently(&mut self, key: usize, level: Level) {
         let node = self.clients.rng.usize(..self.options.node_count);
         if self.nodes[node].process.is_some() && !self.nodes[node].is_paused {
-            let write = self.inspection(node, key, Kind::Write, level);
+            let write = self.probe_operation(node, key, Kind::Write, level);
             let value = self.clients.value(true);
-            self.begin(Operation { value, ..write });
+            self.start_operation(Operation { value, ..write });
         }
     }
 
@@ -261,28 +262,28 @@ impl World {
         // The first three extra keys are written while the cluster is healthy.
         for key in self.options.key_count + 3..self.options.key_count + 6 {
             if self.nodes[node].process.is_some() {
-                let write = self.inspection(node, key, Kind::Write, Level::One);
+                let write = self.probe_operation(node, key, Kind::Write, Level::One);
                 let value = self.clients.value(true);
-                self.begin(Operation { value, ..write });
+                self.start_operation(Operation { value, ..write });
             }
         }
     }
 
     /// Starts an operation at its node, which must be running.
-    pub(super) fn begin(&mut self, mut operation: Operation) -> usize {
+    pub(super) fn start_operation(&mut self, mut operation: Operation) -> usize {
         let node = operation.node;
         operation.invoked = self.now;
         let now = self.node_now(node);
         let key = key_of(operation.key);
-        let index = self.ledger.operations.len();
-        let words = if operation.kind.is_change() {
-            self.request_of(index, &operation)
+        let index = self.history.operations.len();
+        let args = if operation.kind.is_read_modify_write() {
+            self.command_args(index, &operation)
         } else {
             Vec::new()
         };
         let process = self.nodes[node].process.as_mut().expect("the node is running");
         let (tag, level) = (index as u64, operation.level);
-        let is_begun = match operation.kind {
+        let is_started = match operation.kind {
             Kind::Read => {
                 process.call(now, tag, key, Call::Get, level);
                 true
@@ -298,27 +299,27 @@ impl World {
             }
             _ => {
                 let core = self.clients.rng.usize(..process.core_count());
-                let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-                process.request(core, tag, &words, level)
+                let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+                process.request(core, tag, &args, level)
             }
         };
-        self.trace.note(self.now, [11, node as u64, tag]);
-        self.trace.say(self.now, || {
+        self.trace.record(self.now, [11, node as u64, tag]);
+        self.trace.log(self.now, || {
             let Operation { client, key, kind, level, .. } = &operation;
             let value = String::from_utf8_lossy(&operation.value);
             format!("n{node} begins {tag}: client {client} key-{key} {kind:?} {level:?} {value}")
         });
-        if is_begun {
-            self.ledger.pending.insert(index);
+        if is_started {
+            self.history.pending.insert(index);
         } else {
             operation.completed = Some(self.now);
-            operation.ending = Ending::NotApplied;
+            operation.outcome = OpOutcome::NotApplied;
         }
-        self.ledger.operations.push(operation);
-        if is_begun {
+        self.history.operations.push(operation);
+        if is_started {
             self.run_iteration(node);
         } else {
-            self.on_ended(index);
+            self.on_completed(index);
         }
         index
     }
@@ -326,9 +327,9 @@ impl World {
     /// Schedules several reads around the expiry time of a value that was just written. Node clocks
     /// differ, but once one client has seen the key as expired, no other client may see the value.
     fn schedule_expiry_reads(&mut self, index: usize) {
-        let operation = &self.ledger.operations[index];
+        let operation = &self.history.operations[index];
         let (key, is_acknowledged) =
-            (operation.key, matches!(operation.ending, Ending::Acknowledged(_)));
+            (operation.key, matches!(operation.outcome, OpOutcome::Acknowledged(_)));
         let Some(expires_at) = operation.expires_at.filter(|_| is_acknowledged) else { return };
         if !self.clients.classes.get(key).is_some_and(|it| it.uses_consensus()) {
             return;
@@ -366,36 +367,36 @@ impl World {
 
     /// Reads a key at `linearizable`, concurrently with the clients.
     fn read_concurrently(&mut self, node: usize, key: usize) {
-        let is_there = self.nodes[node].process.is_some() && !self.nodes[node].is_paused;
-        if self.clients.is_on && is_there && !self.clients.is_enough(&self.ledger) {
-            let read = self.inspection(node, key, Kind::Read, Level::Linearizable);
-            self.begin(read);
+        let is_present = self.nodes[node].process.is_some() && !self.nodes[node].is_paused;
+        if self.clients.is_on && is_present && !self.clients.is_history_full(&self.history) {
+            let read = self.probe_operation(node, key, Kind::Read, Level::Linearizable);
+            self.start_operation(read);
         }
     }
 
     /// Handles the completion of an operation.
-    pub(super) fn on_ended(&mut self, index: usize) {
-        if self.repeat(index) {
+    pub(super) fn on_completed(&mut self, index: usize) {
+        if self.retry(index) {
             return;
         }
         self.schedule_expiry_reads(index);
-        let operation = &self.ledger.operations[index];
+        let operation = &self.history.operations[index];
         let (client, key, kind) = (operation.client, operation.key, operation.kind);
-        let ending = match &operation.ending {
-            Ending::Found(_) => "found",
-            Ending::Acknowledged(_) => "acknowledged",
-            Ending::NotApplied => "not applied",
-            Ending::Unknown | Ending::None => "unknown",
+        let outcome = match &operation.outcome {
+            OpOutcome::Found(_) => "found",
+            OpOutcome::Acknowledged(_) => "acknowledged",
+            OpOutcome::NotApplied => "not applied",
+            OpOutcome::Unknown | OpOutcome::None => "unknown",
         };
         let level = match operation.level {
             Level::Count(_) => "Count".to_owned(),
             level => format!("{level:?}"),
         };
-        let what = format!("operations: {kind:?} at {level} {ending}");
-        self.report.count(&what);
-        let seen = match &operation.ending {
-            Ending::Found(found) => found.as_ref().map(|it| it.1.clone()).or(Some(None)),
-            Ending::Acknowledged(_) => {
+        let counter = format!("operations: {kind:?} at {level} {outcome}");
+        self.report.count(&counter);
+        let seen = match &operation.outcome {
+            OpOutcome::Found(found) => found.as_ref().map(|it| it.1.clone()).or(Some(None)),
+            OpOutcome::Acknowledged(_) => {
                 let before = operation.before.as_ref().and_then(|it| it.exactly().cloned());
                 before.map(|before| operation.apply(&before).unwrap_or(before))
             }
@@ -404,16 +405,16 @@ impl World {
         if client >= self.clients.list.len() {
             return;
         }
-        if self.options.has_read_leases && matches!(ending, "found" | "acknowledged") {
+        if self.options.has_read_leases && matches!(outcome, "found" | "acknowledged") {
             self.after(Duration::from_micros(1), Event::ReadAtHolders(key));
         }
         if let Some(seen) = seen {
             self.clients.list[client].seen.insert(key, seen);
         }
         self.clients.release(client);
-        let is_refused = self.ledger.operations[index].ending == Ending::NotApplied;
-        let rest = Duration::from_millis(if is_refused { 100 } else { 0 });
-        let pause = self.clients.think() + rest;
+        let is_refused = self.history.operations[index].outcome == OpOutcome::NotApplied;
+        let backoff = Duration::from_millis(if is_refused { 100 } else { 0 });
+        let pause = self.clients.think() + backoff;
         self.after(pause, Event::Client(client));
     }
 }

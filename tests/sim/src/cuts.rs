@@ -6,7 +6,7 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::topology::Change;
 use gridkv_storage::Eviction;
 
-use super::history::{Ending, Kind, Operation, wall_at};
+use super::history::{Kind, OpOutcome, Operation, wall_at};
 use super::network::USER_TIMEOUT;
 use super::options::{Backend, Faults, Layout, Options};
 use super::world::World;
@@ -16,11 +16,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Returns a fully formed cluster.
-fn formed(node_count: usize) -> World {
-    formed_on(node_count, Backend::Memory)
+fn formed_cluster(node_count: usize) -> World {
+    formed_cluster_on(node_count, Backend::Memory)
 }
 
-fn formed_on(node_count: usize, backend: Backend) -> World {
+fn formed_cluster_on(node_count: usize, backend: Backend) -> World {
     let options = Options {
         node_count,
         layouts: vec![Layout { shards: 1, cores: 1 }; node_count],
@@ -30,9 +30,9 @@ fn formed_on(node_count: usize, backend: Backend) -> World {
         faults: Faults::default(),
         clock_spread: Duration::ZERO,
         drift_ppm: 0,
-        keep_fails_percent: 0,
-        keep_slow_percent: 0,
-        is_upgraded: false,
+        persist_failure_percent: 0,
+        persist_slow_percent: 0,
+        has_upgrades: false,
         request_timeout: REQUEST_TIMEOUT,
         ..Options::draw(1)
     };
@@ -49,42 +49,45 @@ fn formed_on(node_count: usize, backend: Backend) -> World {
 }
 
 /// Runs an operation on each key and returns the keys for which it succeeded.
-fn ask(world: &mut World, node: usize, kind: Kind, keys: &[usize]) -> Vec<usize> {
-    let begin = |key: &usize| {
-        let operation = world.inspection(node, *key, kind, Level::Quorum);
-        (*key, world.begin(Operation { value: b"value".to_vec(), ..operation }))
+fn run_on_keys(world: &mut World, node: usize, kind: Kind, keys: &[usize]) -> Vec<usize> {
+    let start_operation = |key: &usize| {
+        let operation = world.probe_operation(node, *key, kind, Level::Quorum);
+        (*key, world.start_operation(Operation { value: b"value".to_vec(), ..operation }))
     };
-    let begun: Vec<(usize, usize)> = keys.iter().map(begin).collect();
+    let started: Vec<(usize, usize)> = keys.iter().map(start_operation).collect();
     world.run_for(REQUEST_TIMEOUT * 2);
     let is_done = |index: usize| {
-        let ending = &world.ledger.operations[index].ending;
-        matches!(ending, Ending::Acknowledged(_) | Ending::Found(Some((_, Some(_)))))
+        let outcome = &world.history.operations[index].outcome;
+        matches!(outcome, OpOutcome::Acknowledged(_) | OpOutcome::Found(Some((_, Some(_)))))
     };
-    begun.into_iter().filter(|(_, index)| is_done(*index)).map(|(key, _)| key).collect()
+    started.into_iter().filter(|(_, index)| is_done(*index)).map(|(key, _)| key).collect()
 }
 
 /// After a forwarded command times out, later commands use another proposer.
 #[test]
 fn commands_avoid_an_unreachable_proposer() {
     for (from, to) in [(2, 0), (0, 2)] {
-        let mut world = formed(3);
+        let mut world = formed_cluster(3);
         world.network.cut(world.now, from, to);
         let cut_at = world.now;
         for key in 0.. {
             if world.now > cut_at + USER_TIMEOUT * 3 {
                 break;
             }
-            let increment = world.inspection(0, key, Kind::Increment, Level::Linearizable);
-            world.begin(increment);
+            let increment = world.probe_operation(0, key, Kind::Increment, Level::Linearizable);
+            world.start_operation(increment);
             world.run_for(PAUSE);
         }
         world.run_for(REQUEST_TIMEOUT * 2);
-        let is_done = |it: &&Operation| matches!(it.ending, Ending::Acknowledged(_));
-        let operations = &world.ledger.operations;
+        let is_done = |it: &&Operation| matches!(it.outcome, OpOutcome::Acknowledged(_));
+        let operations = &world.history.operations;
         let failed = operations.iter().filter(|it| !is_done(it));
         let last = failed.map(|it| it.invoked).max().expect("the third node proposes some of them");
-        let deaf = last.saturating_since(cut_at);
-        assert!(deaf < REQUEST_TIMEOUT + Duration::from_millis(200), "n{from} to n{to}: {deaf:?}");
+        let outage = last.saturating_since(cut_at);
+        assert!(
+            outage < REQUEST_TIMEOUT + Duration::from_millis(200),
+            "n{from} to n{to}: {outage:?}"
+        );
     }
 }
 
@@ -93,11 +96,11 @@ fn commands_avoid_an_unreachable_proposer() {
 #[test]
 fn second_removal_loses_nothing_unless_accepted() {
     for accepts_loss in [false, true] {
-        let mut world = formed(5);
+        let mut world = formed_cluster(5);
         world.options.is_within_tolerance = !accepts_loss;
         world.cut_off([3, 4]);
         let keys: Vec<usize> = (0..100).collect();
-        let written = ask(&mut world, 3, Kind::Write, &keys);
+        let written = run_on_keys(&mut world, 3, Kind::Write, &keys);
         assert!(written.len() > 10, "{written:?}");
         for node in [3, 4] {
             let (now, id) = (world.node_now(0), world.nodes[node].id(node));
@@ -109,8 +112,8 @@ fn second_removal_loses_nothing_unless_accepted() {
         world.network.set_calm(true);
         world.resume_delivery();
         world.run_for(Duration::from_secs(30));
-        let left = ask(&mut world, 0, Kind::Read, &written);
-        assert_eq!(left.len() == written.len(), !accepts_loss, "{left:?} of {written:?}");
+        let readable = run_on_keys(&mut world, 0, Kind::Read, &written);
+        assert_eq!(readable.len() == written.len(), !accepts_loss, "{readable:?} of {written:?}");
     }
 }
 
@@ -118,27 +121,28 @@ fn second_removal_loses_nothing_unless_accepted() {
 #[test]
 fn full_cluster_takes_writes_again() {
     for (node_count, backend) in [(3, Backend::Memory), (5, Backend::Memory), (3, Backend::File)] {
-        let mut world = formed_on(node_count, backend);
+        let mut world = formed_cluster_on(node_count, backend);
         for (node, kibibytes) in world.nodes.iter_mut().zip([96, 128, 160, 112, 144]) {
             for (_, store) in node.process.as_mut().expect("it runs").stores_mut() {
                 store.set_memory_limit(Some(kibibytes << 10), Eviction::Refuse);
             }
         }
         let mut keys = 0..;
-        while !world.ledger.operations.iter().any(|it| it.ending == Ending::NotApplied) {
+        while !world.history.operations.iter().any(|it| it.outcome == OpOutcome::NotApplied) {
             assert!(keys.start < 20_000, "no write is refused as not applied");
             let soon = wall_at(world.now) + Duration::from_millis(200);
             for key in keys.by_ref().take(200) {
-                let write = world.inspection(key % node_count, key, Kind::Write, Level::Quorum);
+                let write =
+                    world.probe_operation(key % node_count, key, Kind::Write, Level::Quorum);
                 let expires_at = (key % 20 != 0).then_some(soon);
-                world.begin(Operation { value: b"v".to_vec(), expires_at, ..write });
+                world.start_operation(Operation { value: b"v".to_vec(), expires_at, ..write });
             }
             world.run_for(Duration::from_millis(100));
         }
         world.run_for(Duration::from_secs(2));
-        let is_collected = |world: &World| world.running().all(|(_, it)| it.dead_count() == 0);
+        let is_collected = |world: &World| world.running().all(|(_, it)| it.tombstone_count() == 0);
         assert!(world.run_until(Duration::from_secs(60), is_collected), "{node_count} {backend:?}");
         let keys: Vec<usize> = keys.take(100).collect();
-        assert_eq!(ask(&mut world, 0, Kind::Write, &keys), keys);
+        assert_eq!(run_on_keys(&mut world, 0, Kind::Write, &keys), keys);
     }
 }

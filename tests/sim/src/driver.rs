@@ -34,7 +34,7 @@ use gridkv_core::shards::{Layout, Shards};
 use gridkv_storage::{Durability, Storage};
 use rkyv::util::AlignedVec;
 
-use crate::history::shown;
+use crate::history::logical_value;
 use crate::shared_reads::SharedReads;
 
 /// Maximum value size, in bytes.
@@ -186,13 +186,13 @@ pub(crate) struct Peer {
 pub(crate) struct Mail(core_forwarding::Mail);
 
 /// Results of completed calls.
-type Ended = Arc<Mutex<VecDeque<(u64, Result<Called, Error>)>>>;
+type Completions = Arc<Mutex<VecDeque<(u64, Result<Called, Error>)>>>;
 
 /// A simulated core.
 pub(crate) struct Core {
     core: machine::Core,
     shared_reads: SharedReads,
-    ended: Ended,
+    completions: Completions,
     effects: VecDeque<Effect>,
 }
 
@@ -229,7 +229,7 @@ impl Core {
         };
         let mut core = machine::Core::new(setup);
         let shared_reads = SharedReads::open(&mut core, false);
-        Self { core, shared_reads, ended: Ended::default(), effects: VecDeque::new() }
+        Self { core, shared_reads, completions: Completions::default(), effects: VecDeque::new() }
     }
 
     fn replication(&self) -> &Replication {
@@ -349,10 +349,10 @@ impl Core {
     ///
     /// Panics if the command is not a single-key command.
     #[must_use]
-    pub(crate) fn request(&mut self, tag: u64, words: &[&[u8]], level: Level) -> bool {
-        let command = command_of(words[0], || Some(words[1])).expect("the command is known");
-        assert!(command.can_be_forwarded(words.len()), "the command must have a single key");
-        let token = self.core.shards.token_key().token(words[command.key_of_part()]);
+    pub(crate) fn request(&mut self, tag: u64, args: &[&[u8]], level: Level) -> bool {
+        let command = command_of(args[0], || Some(args[1])).expect("the command is known");
+        assert!(command.can_be_forwarded(args.len()), "the command must have a single key");
+        let token = self.core.shards.token_key().token(args[command.key_of_part()]);
         let reply_slot = ReplySlot { connection: 0, sequence: tag };
         let header = RequestHeader {
             command,
@@ -365,9 +365,7 @@ impl Core {
         let has_capacity = self.core.has_capacity_for(self.core.shards.core_of(token));
         if has_capacity {
             assert!(
-                self.core
-                    .run(header, words, ReplyTo::Client(reply_slot), &mut Vec::new())
-                    .is_none()
+                self.core.run(header, args, ReplyTo::Client(reply_slot), &mut Vec::new()).is_none()
             );
         }
         has_capacity
@@ -389,7 +387,7 @@ impl Core {
             level,
             found: None,
             version: Version::ZERO,
-            ended: Arc::clone(&self.ended),
+            completions: Arc::clone(&self.completions),
         };
         self.core.start(Box::new(call));
     }
@@ -575,9 +573,9 @@ impl Core {
             };
             self.effects.push_back(effect);
         }
-        let mut ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-        let ended = ended.drain(..).map(|(tag, result)| Effect::Called { tag, result });
-        self.effects.extend(ended);
+        let mut completions = self.completions.lock().unwrap_or_else(PoisonError::into_inner);
+        let completions = completions.drain(..).map(|(tag, result)| Effect::Called { tag, result });
+        self.effects.extend(completions);
     }
 }
 
@@ -606,7 +604,7 @@ struct SimulatedCall {
     level: Level,
     found: Option<Result<Option<Vec<u8>>, Error>>,
     version: Version,
-    ended: Ended,
+    completions: Completions,
 }
 
 impl Job for SimulatedCall {
@@ -639,14 +637,14 @@ impl Job for SimulatedCall {
         self.found = Some(match &self.call {
             Call::Get => {
                 let found = shard.read_any(shard.key(&self.key));
-                found.map(|it| it.map(|it| shown(it.value_type, it.value)))
+                found.map(|it| it.map(|it| logical_value(it.value_type, it.value)))
             }
             Call::Set { value, expires_at } => {
                 let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
                 let options = SetOptions::default().with_expiry(expiry);
                 shard.set_with(&self.key, value, &options).map(|_| None)
             }
-            Call::Delete => shard.delete(&self.key).map(|was_there| was_there.then(Vec::new)),
+            Call::Delete => shard.delete(&self.key).map(|existed| existed.then(Vec::new)),
         });
     }
 
@@ -660,19 +658,19 @@ impl Job for SimulatedCall {
 
     fn replied(&mut self, reply: Value) -> bool {
         let found = equivalent::flag(reply);
-        self.found = found.map(|was_there| Ok(was_there.then(Vec::new)));
+        self.found = found.map(|existed| Ok(existed.then(Vec::new)));
         found.is_some()
     }
 
     fn finish(self: Box<Self>, end: Result<(), Error>) {
-        let Self { tag, call, found, version, ended, .. } = *self;
+        let Self { tag, call, found, version, completions, .. } = *self;
         let found = end.and_then(|()| found.expect("a successful job has run"));
         let result = found.map(|found| match call {
             Call::Get => Called::Found(version, found),
             Call::Set { .. } => Called::Written(version),
             Call::Delete => Called::Deleted(version, found.is_some()),
         });
-        ended.lock().unwrap_or_else(PoisonError::into_inner).push_back((tag, result));
+        completions.lock().unwrap_or_else(PoisonError::into_inner).push_back((tag, result));
     }
 }
 

@@ -26,26 +26,26 @@ use std::fmt::Write as _;
 
 use gridkv_cluster::quorum::Level;
 
-use super::history::{Before, Class, Ending, Kind, Operation, number};
+use super::history::{Class, Kind, OldValue, OpOutcome, Operation, number};
 use super::properties;
 use super::world::World;
 
 impl World {
     /// Returns the history of each key.
     pub(super) fn histories(&self) -> Vec<(String, String)> {
-        let operations = &self.ledger.operations;
+        let operations = &self.history.operations;
         let is_register = |key: &usize| {
-            let mut its = operations.iter().filter(|it| it.key == *key);
-            self.clients.classes[*key] != Class::Mixed && its.all(|it| it.expires_at.is_none())
+            let mut on_key = operations.iter().filter(|it| it.key == *key);
+            self.clients.classes[*key] != Class::Mixed && on_key.all(|it| it.expires_at.is_none())
         };
         let keys = (0..self.options.key_count).filter(is_register);
-        let of_key = |key| {
+        let history_of = |key| {
             let flushes = properties::flushes(self, key);
             let operations = operations.iter().filter(|it| it.key == key);
             let linearizable = operations.filter(|it| it.level == Level::Linearizable);
             (format!("key-{key}"), text(&linearizable.chain(&flushes).collect::<Vec<_>>()))
         };
-        keys.map(of_key).collect()
+        keys.map(history_of).collect()
     }
 }
 
@@ -56,19 +56,21 @@ fn text(operations: &[&Operation]) -> String {
     // process.
     for (process, operation) in operations.iter().enumerate() {
         let name = name_of(operation.kind);
-        let mut line = |at: u64, what, value: &str| {
-            let order = (at, what != ":invoke", process);
+        let mut line = |at: u64, event_type, value: &str| {
+            let order = (at, event_type != ":invoke", process);
             let text = format!(
-                "{{:process {process}, :type {what}, :f {name}, :value {value}, :time {at}}}"
+                "{{:process {process}, :type {event_type}, :f {name}, :value {value}, :time {at}}}"
             );
             lines.push((order, text));
         };
         line(operation.invoked.as_nanos(), ":invoke", &argument(operation));
         let returned = operation.completed.unwrap_or(operation.invoked).as_nanos();
-        match &operation.ending {
-            Ending::Found(_) | Ending::Acknowledged(_) => line(returned, ":ok", &result(operation)),
-            Ending::NotApplied => line(returned, ":fail", "nil"),
-            Ending::None | Ending::Unknown => line(returned, ":info", "nil"),
+        match &operation.outcome {
+            OpOutcome::Found(_) | OpOutcome::Acknowledged(_) => {
+                line(returned, ":ok", &result(operation))
+            }
+            OpOutcome::NotApplied => line(returned, ":fail", "nil"),
+            OpOutcome::None | OpOutcome::Unknown => line(returned, ":info", "nil"),
         }
     }
     lines.sort();
@@ -107,15 +109,17 @@ fn argument(operation: &Operation) -> String {
 
 /// Returns the result if the reply revealed it, and `nil` otherwise.
 fn result(operation: &Operation) -> String {
-    if let Ending::Found(found) = &operation.ending {
+    if let OpOutcome::Found(found) = &operation.outcome {
         return quoted(found.as_ref().and_then(|it| it.1.as_deref()));
     }
     match (operation.kind, &operation.before) {
-        (Kind::Increment, Some(Before::Exactly(before))) => {
+        (Kind::Increment, Some(OldValue::Exactly(before))) => {
             (before.as_deref().map_or(0, number) + 1).to_string()
         }
-        (Kind::Append, Some(Before::Bytes(before))) => (before + operation.value.len()).to_string(),
-        (Kind::SetIfAbsent | Kind::CompareAndSet, Some(Before::Exactly(before))) => {
+        (Kind::Append, Some(OldValue::Bytes(before))) => {
+            (before + operation.value.len()).to_string()
+        }
+        (Kind::SetIfAbsent | Kind::CompareAndSet, Some(OldValue::Exactly(before))) => {
             quoted(before.as_deref())
         }
         _ => "nil".to_owned(),

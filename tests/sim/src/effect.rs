@@ -60,11 +60,11 @@ pub(super) enum Effect {
     },
     /// A frame back to a coordinator's core.
     Reply {
-        way: Route,
+        route: Route,
         frame: Frame,
     },
     /// A client's operation completed.
-    Ended {
+    Completed {
         tag: u64,
         end: End,
         /// The core's topology epoch at completion, or 0 if it had no topology.
@@ -74,9 +74,9 @@ pub(super) enum Effect {
     Installed(Topology),
     /// This node requests the removal of all data up to this version.
     Flushing(Version),
-    /// The request to remove all data up to `asked` completed.
+    /// The request to remove all data up to `version` completed.
     Flushed {
-        asked: Version,
+        version: Version,
         result: Result<Epoch, Failure>,
     },
     /// Consensus state to persist to its file.
@@ -90,8 +90,8 @@ pub(super) enum Effect {
 impl Effect {
     /// Returns `true` if the effect makes a commitment to a client or another node that must hold
     /// from now on.
-    pub(super) fn is_answer(&self) -> bool {
-        matches!(self, Self::Response { .. } | Self::Reply { .. } | Self::Ended { .. })
+    pub(super) fn is_reply(&self) -> bool {
+        matches!(self, Self::Response { .. } | Self::Reply { .. } | Self::Completed { .. })
     }
 }
 

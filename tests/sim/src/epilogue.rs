@@ -16,11 +16,11 @@ use super::properties;
 use super::world::World;
 
 /// Time limit for slot migration.
-const MOVED_MAX: Duration = Duration::from_secs(60);
+const MIGRATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time allowed for nodes to delete the data of slots that they no longer own.
-const REMOVED: Duration = Duration::from_secs(2);
+const CLEANUP_TIME: Duration = Duration::from_secs(2);
 /// Maximum number of attempts to delete a key.
-const TRY_COUNT: usize = 5;
+const ATTEMPT_COUNT_MAX: usize = 5;
 
 impl World {
     pub(super) fn run_epilogue(&mut self) {
@@ -28,9 +28,9 @@ impl World {
             return;
         }
         self.report.count("afterlives");
-        let usual = self.options.replica_count;
-        let node = self.trouble.rng.usize(..self.options.node_count);
-        let copy = self.copy_of(node).filter(|_| self.may_lose(node));
+        let original = self.options.replica_count;
+        let node = self.injector.rng.usize(..self.options.node_count);
+        let copy = self.copy_of(node).filter(|_| self.may_lose_data(node));
         // Wait first, because peers do not track a node's most recent writes.
         self.run_for(Duration::from_secs(2));
         let members: Vec<usize> = self.running().map(|(node, _)| node).collect();
@@ -39,26 +39,26 @@ impl World {
         for key in keys.collect::<Vec<_>>() {
             let uses_consensus = self.clients.classes[key].uses_consensus();
             let level = if uses_consensus { Level::Linearizable } else { Level::Quorum };
-            self.attempt((&members, TRY_COUNT), key, Kind::Delete, level);
+            self.attempt((&members, ATTEMPT_COUNT_MAX), key, Kind::Delete, level);
         }
         properties::tombstones_are_collected(self);
-        let is_more = usize::from(usual) < self.options.node_count;
-        if let Some(copy) = copy.filter(|_| is_more) {
+        let can_add_replica = usize::from(original) < self.options.node_count;
+        if let Some(copy) = copy.filter(|_| can_add_replica) {
             // Other nodes backfill slots while this one holds its data from before the deletions.
-            self.set_back(copy);
+            self.restore_disks(copy);
             self.run_for(Duration::from_millis(500));
-            self.change_replication_factor(usual + 1);
+            self.change_replication_factor(original + 1);
             self.heal();
         }
-        if usual > 1 {
-            self.change_replication_factor(usual - 1);
+        if original > 1 {
+            self.change_replication_factor(original - 1);
         }
-        self.change_replication_factor(usual);
+        self.change_replication_factor(original);
         self.heal();
         self.back_up();
         for node in 0..self.options.node_count {
             self.stop(node, true);
-            self.start_later(node, 500);
+            self.schedule_start(node, 500);
         }
         self.heal();
     }
@@ -70,12 +70,12 @@ impl World {
             topologies
                 .all(|it| it.is_some_and(|it| it.replica_count == count && it.moving_count() == 0))
         };
-        let end = self.now + MOVED_MAX;
+        let end = self.now + MIGRATION_TIMEOUT;
         while !is_done(self) {
             assert!(self.now < end, "slots do not get {count} replicas: {:?}", self.epochs());
-            self.ask_any(Change::Replicas(count, 0), None);
+            self.request_change(Change::Replicas(count, 0), None);
             self.run_until(Duration::from_secs(2), is_done);
         }
-        self.run_for(REMOVED);
+        self.run_for(CLEANUP_TIME);
     }
 }

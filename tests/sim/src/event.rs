@@ -2,8 +2,8 @@
 
 use gridkv_cluster::Instant;
 
+use super::injector::{Fault, Heal};
 use super::process::Port;
-use super::trouble::{Fault, Heal};
 
 /// A consensus message, or a state exchange of the membership protocol.
 #[derive(Debug)]

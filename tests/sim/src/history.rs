@@ -23,7 +23,7 @@ pub(super) enum Class {
     Mixed,
     /// Writes at level linearizable, and reads at any level.
     Register,
-    /// Increments, and reads at level linearizable. Odd-numbered keys are hashes: see [`shown`].
+    /// Increments, and reads at level linearizable. Odd-numbered keys are hashes: see [`logical_value`].
     Counter,
 }
 
@@ -49,7 +49,7 @@ pub(super) enum Kind {
 
 impl Kind {
     /// Returns `true` for a read-modify-write, whose new value depends on the old one.
-    pub(super) const fn is_change(self) -> bool {
+    pub(super) const fn is_read_modify_write(self) -> bool {
         matches!(self, Self::Increment | Self::Append | Self::SetIfAbsent | Self::CompareAndSet)
     }
 }
@@ -59,14 +59,14 @@ pub(super) type Value = Option<Vec<u8>>;
 
 /// The value of a key, and its expiry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Held {
+pub(super) struct KeyState {
     pub(super) value: Value,
     pub(super) expires_at: Option<WallTime>,
 }
 
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum OpOutcome {
     /// No result yet. There will never be one if the node has died.
     None,
     Found(Option<(Version, Value)>),
@@ -79,21 +79,21 @@ pub(super) enum Ending {
 
 /// Information about the old value that the reply to a read-modify-write reveals.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Before {
+pub(super) enum OldValue {
     Exactly(Value),
     /// The length of the old value. 0 may also mean that the key did not exist.
     Bytes(usize),
     /// Some value, which may be empty.
-    Something,
+    AnyValue,
 }
 
-impl Before {
+impl OldValue {
     /// Returns `true` if `value` is consistent with this information.
-    pub(super) fn fits(&self, value: &Value) -> bool {
+    pub(super) fn is_consistent(&self, value: &Value) -> bool {
         match self {
             Self::Exactly(before) => before == value,
             Self::Bytes(count) => value.as_ref().map_or(0, Vec::len) == *count,
-            Self::Something => value.is_some(),
+            Self::AnyValue => value.is_some(),
         }
     }
 
@@ -101,7 +101,7 @@ impl Before {
     pub(super) fn exactly(&self) -> Option<&Value> {
         match self {
             Self::Exactly(before) => Some(before),
-            Self::Bytes(_) | Self::Something => None,
+            Self::Bytes(_) | Self::AnyValue => None,
         }
     }
 }
@@ -118,9 +118,9 @@ pub(super) fn text(value: &[u8]) -> String {
 
 impl fmt::Debug for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let millis = |at: Instant| at.as_nanos() / 1_000 % 1_000_000_000;
-        let Self { client, node, key, kind, level, invoked, completed, before, ending, .. } = self;
-        let completed = completed.map(millis);
+        let micros = |at: Instant| at.as_nanos() / 1_000 % 1_000_000_000;
+        let Self { client, node, key, kind, level, invoked, completed, before, outcome, .. } = self;
+        let completed = completed.map(micros);
         write!(
             f,
             "client {client} at n{node}, key-{key} {kind:?} {level:?} {}",
@@ -129,17 +129,17 @@ impl fmt::Debug for Operation {
         if let Some(expires_at) = self.expires_at {
             write!(f, ", until {expires_at}")?;
         }
-        write!(f, ", from {} us to {completed:?}", millis(*invoked))?;
+        write!(f, ", from {} us to {completed:?}", micros(*invoked))?;
         if let Some(before) = before {
             let exactly = before.exactly().map(|it| it.as_deref().map(text));
             write!(f, ", made of {exactly:?} {:?}", exactly.is_none().then_some(before))?;
         }
-        match ending {
-            Ending::Found(Some((version, value))) => {
+        match outcome {
+            OpOutcome::Found(Some((version, value))) => {
                 let (version, value) = (version.timestamp.0, value.as_deref().map(text));
                 write!(f, ": found {version} {value:?}")
             }
-            ending => write!(f, ": {ending:?}"),
+            outcome => write!(f, ": {outcome:?}"),
         }
     }
 }
@@ -162,8 +162,8 @@ pub(super) struct Operation {
     pub(super) invoked: Instant,
     pub(super) completed: Option<Instant>,
     /// The old value, as far as the reply to a read-modify-write reveals it.
-    pub(super) before: Option<Before>,
-    pub(super) ending: Ending,
+    pub(super) before: Option<OldValue>,
+    pub(super) outcome: OpOutcome,
 }
 
 impl Operation {
@@ -188,13 +188,13 @@ impl Operation {
     }
 
     /// Returns the value and expiry after the operation, or `None` if it changes nothing.
-    pub(super) fn apply_to(&self, before: &Held) -> Option<Held> {
+    pub(super) fn apply_to(&self, before: &KeyState) -> Option<KeyState> {
         let value = self.apply(&before.value)?;
         // Appends and increments keep the expiry; other writes set their own.
-        let keeps = matches!(self.kind, Kind::Append | Kind::Increment);
-        let expires_at = if keeps { before.expires_at } else { self.expires_at };
+        let keeps_expiry = matches!(self.kind, Kind::Append | Kind::Increment);
+        let expires_at = if keeps_expiry { before.expires_at } else { self.expires_at };
         let expires_at = expires_at.filter(|_| value.is_some());
-        Some(Held { value, expires_at })
+        Some(KeyState { value, expires_at })
     }
 
     /// Returns `true` if the written value has expired at the given true time.
@@ -204,24 +204,24 @@ impl Operation {
 
     /// Returns `true` if the operation may have modified the key.
     pub(super) fn may_have_written(&self) -> bool {
-        self.kind != Kind::Read && self.ending != Ending::NotApplied
+        self.kind != Kind::Read && self.outcome != OpOutcome::NotApplied
     }
 
     /// Returns the version of an acknowledged operation that modified the key.
     pub(super) fn written(&self) -> Option<Version> {
-        let Ending::Acknowledged(version) = self.ending else { return None };
+        let OpOutcome::Acknowledged(version) = self.outcome else { return None };
         version.filter(|_| self.has_changed())
     }
 
     /// Returns `true` if the operation modified the key, assuming that it was acknowledged.
     fn has_changed(&self) -> bool {
-        let before = self.before.as_ref().and_then(Before::exactly);
+        let before = self.before.as_ref().and_then(OldValue::exactly);
         before.is_none_or(|before| self.apply(before).is_some())
     }
 
     /// Returns `true` if the operation definitely modified the key.
     pub(super) fn has_written(&self) -> bool {
-        matches!(self.ending, Ending::Acknowledged(_)) && self.has_changed()
+        matches!(self.outcome, OpOutcome::Acknowledged(_)) && self.has_changed()
     }
 
     /// Returns `true` if the operation read a value that its reply does not contain.
@@ -230,9 +230,9 @@ impl Operation {
     }
 
     /// Returns the command arguments for a read-modify-write.
-    pub(super) fn words(&self, key: &[u8]) -> Vec<Vec<u8>> {
+    pub(super) fn args(&self, key: &[u8]) -> Vec<Vec<u8>> {
         let field = vec![b'a' + (self.client % 8) as u8; FIELD_BYTES];
-        let words: Vec<&[u8]> = match (self.kind, &self.expected) {
+        let args: Vec<&[u8]> = match (self.kind, &self.expected) {
             (Kind::Increment, _) if self.is_on_hash() => vec![b"HINCRBY", key, &field, b"1"],
             (Kind::Increment, _) => vec![b"INCR", key],
             (Kind::Append, _) => vec![b"APPEND", key, &self.value],
@@ -245,11 +245,11 @@ impl Operation {
             (Kind::Read | Kind::Write | Kind::Delete, _) => unreachable!("these are calls"),
             (Kind::Flush, _) => unreachable!("it is about all keys"),
         };
-        let mut words: Vec<Vec<u8>> = words.into_iter().map(<[u8]>::to_vec).collect();
+        let mut args: Vec<Vec<u8>> = args.into_iter().map(<[u8]>::to_vec).collect();
         if let Some(expires_at) = self.expires_at {
-            words.extend([b"PXAT".to_vec(), expires_at.as_millis().to_string().into_bytes()]);
+            args.extend([b"PXAT".to_vec(), expires_at.as_millis().to_string().into_bytes()]);
         }
-        words
+        args
     }
 
     /// Records the information in the reply to a read-modify-write.
@@ -259,26 +259,26 @@ impl Operation {
             let digits = std::str::from_utf8(digits.expect("an integer")).expect("digits");
             digits.parse::<usize>().expect("an integer")
         };
-        self.ending = Ending::Acknowledged(None);
+        self.outcome = OpOutcome::Acknowledged(None);
         // The reply reveals nothing about the other fields.
         if self.is_on_hash() {
             if reply.starts_with(b"-") {
                 let text = String::from_utf8_lossy(reply);
                 assert!(text.contains("to be upgraded"), "{text}");
-                self.ending = Ending::NotApplied;
+                self.outcome = OpOutcome::NotApplied;
             }
             return;
         }
         self.before = Some(match self.kind {
             Kind::Increment => match number() - 1 {
-                0 => Before::Exactly(None),
-                before => Before::Exactly(Some(before.to_string().into_bytes())),
+                0 => OldValue::Exactly(None),
+                before => OldValue::Exactly(Some(before.to_string().into_bytes())),
             },
-            Kind::Append => Before::Bytes(number() - self.value.len()),
-            _ if reply == b"_\r\n" => Before::Exactly(None),
+            Kind::Append => OldValue::Bytes(number() - self.value.len()),
+            _ if reply == b"_\r\n" => OldValue::Exactly(None),
             _ => {
                 let end = reply.windows(2).position(|it| it == b"\r\n").expect("a bulk string");
-                Before::Exactly(Some(reply[end + 2..reply.len() - 2].to_vec()))
+                OldValue::Exactly(Some(reply[end + 2..reply.len() - 2].to_vec()))
             }
         });
     }
@@ -289,14 +289,14 @@ impl Operation {
 
     /// Returns `true` for a write whose outcome is unknown.
     pub(super) fn is_uncertain(&self) -> bool {
-        self.kind != Kind::Read && matches!(self.ending, Ending::None | Ending::Unknown)
+        self.kind != Kind::Read && matches!(self.outcome, OpOutcome::None | OpOutcome::Unknown)
     }
 }
 
 /// Converts a stored value to the form that the properties check. In a hash, each client increments
 /// its own field and the result is the sum of all fields, so dropping another client's field shows
 /// up as a lost increment.
-pub(super) fn shown(value_type: ValueType, value: &[u8]) -> Vec<u8> {
+pub(super) fn logical_value(value_type: ValueType, value: &[u8]) -> Vec<u8> {
     let (value_type, value, _) = gridkv_cluster::receipts::split(value_type, value);
     if value_type == ValueType::String {
         return value.to_vec();
@@ -316,15 +316,15 @@ pub(super) fn number(text: &[u8]) -> u64 {
 
 /// The history of all operations, including those in flight.
 #[derive(Debug, Default)]
-pub(super) struct Ledger {
+pub(super) struct History {
     pub(super) operations: Vec<Operation>,
     /// Indices of the operations in flight.
     pub(super) pending: BTreeSet<usize>,
     /// Number of retries of each operation.
-    pub(super) repeats: BTreeMap<usize, u8>,
+    pub(super) retries: BTreeMap<usize, u8>,
 }
 
-impl Ledger {
+impl History {
     /// Completes an operation. Returns its index if a client is waiting for it.
     pub(super) fn end(&mut self, tag: u64, at: Instant, end: End) -> Option<usize> {
         let index = usize::try_from(tag).expect("an index");
@@ -332,33 +332,34 @@ impl Ledger {
             return None;
         }
         let operation = &mut self.operations[index];
-        assert_eq!(operation.ending, Ending::None, "an operation ends once");
+        assert_eq!(operation.outcome, OpOutcome::None, "an operation ends once");
         operation.completed = Some(at);
         match end {
             End::Called(Ok(Called::Found(version, value))) => {
                 let found = (version > Version::ZERO).then_some((version, value));
-                operation.ending = Ending::Found(found);
+                operation.outcome = OpOutcome::Found(found);
             }
             End::Called(Ok(Called::Written(version))) => {
                 // A zero version means that the value expired before there was anything to replace.
                 let version = Some(version).filter(|it| *it > Version::ZERO);
-                operation.ending = Ending::Acknowledged(version);
+                operation.outcome = OpOutcome::Acknowledged(version);
             }
-            End::Called(Ok(Called::Deleted(version, was_there))) => {
-                let nothing = Before::Exactly(None);
-                operation.before = Some(if was_there { Before::Something } else { nothing });
-                operation.ending = Ending::Acknowledged(Some(version).filter(|_| was_there));
+            End::Called(Ok(Called::Deleted(version, existed))) => {
+                let nothing = OldValue::Exactly(None);
+                operation.before = Some(if existed { OldValue::AnyValue } else { nothing });
+                operation.outcome = OpOutcome::Acknowledged(Some(version).filter(|_| existed));
             }
             End::Called(Err(error)) => {
-                operation.ending = match error.outcome() {
-                    Outcome::NotApplied => Ending::NotApplied,
-                    Outcome::Unknown => Ending::Unknown,
+                operation.outcome = match error.outcome() {
+                    Outcome::NotApplied => OpOutcome::NotApplied,
+                    Outcome::Unknown => OpOutcome::Unknown,
                 };
             }
             End::Replied(Ok(reply)) => operation.on_reply(&reply),
             End::Replied(Err(text)) => {
                 let is_unknown = text.starts_with("UNKNOWN");
-                operation.ending = if is_unknown { Ending::Unknown } else { Ending::NotApplied };
+                operation.outcome =
+                    if is_unknown { OpOutcome::Unknown } else { OpOutcome::NotApplied };
             }
         }
         Some(index)

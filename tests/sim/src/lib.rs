@@ -20,7 +20,7 @@
 //! | `mail` | messages between the cores of a node |
 //! | `store` | the stores of a node's shards |
 //! | `network` | the network between nodes |
-//! | `trouble`, `moments` | random faults, and faults timed for the worst moment |
+//! | `injector`, `moments` | random faults, and faults timed for the worst moment |
 //! | `backup` | cluster-wide backups |
 //! | [`scale`] | the overhead of large clusters |
 //! | `loss_tracker` | tracks data loss and limits simultaneous losses |
@@ -30,7 +30,7 @@
 //! | `clients`, `history` | client operations and their results |
 //! | `linear` | the linearizability checker |
 //! | `edn` | exports histories for external checkers |
-//! | `ending` | the phases of a run |
+//! | `phases` | the phases of a run |
 //! | `epilogue` | the final phase, long after the last fault |
 //! | `trace`, [`report`] | the event log and the event counters of a run |
 
@@ -44,10 +44,10 @@ mod cuts;
 mod driver;
 mod edn;
 mod effect;
-mod ending;
 mod epilogue;
 mod event;
 mod history;
+mod injector;
 mod lifecycle;
 mod linear;
 mod loss_tracker;
@@ -56,6 +56,7 @@ mod majority;
 mod moments;
 mod network;
 pub mod options;
+mod phases;
 mod process;
 pub mod properties;
 pub mod report;
@@ -75,7 +76,6 @@ mod store;
 mod stream;
 pub mod swim;
 mod trace;
-mod trouble;
 mod world;
 
 use std::io::Write;
@@ -91,7 +91,7 @@ use self::shrink::Reduction;
 use self::world::World;
 
 /// Writes a line to standard error.
-pub fn say(line: &str) {
+pub fn eprint_line(line: &str) {
     // The line is dropped if standard error is closed.
     let _ = writeln!(std::io::stderr(), "{line}");
 }
@@ -107,7 +107,7 @@ pub fn parse_seed(text: &str) -> Result<u64, ParseIntError> {
 
 /// The result of a run in which all properties held.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Done {
+pub struct RunSummary {
     /// Hash of all events.
     pub hash: u64,
     /// Counts of the events.
@@ -129,7 +129,7 @@ pub struct Failure {
 /// # Errors
 ///
 /// Returns a [`Failure`] if a property is violated.
-pub fn run(seed: u64) -> Result<Done, Failure> {
+pub fn run(seed: u64) -> Result<RunSummary, Failure> {
     run_reduced(seed, &Reduction::default())
 }
 
@@ -151,26 +151,26 @@ pub fn histories(seed: u64, reduction: &Reduction) -> Vec<(String, String)> {
 /// # Errors
 ///
 /// Returns a [`Failure`] if a property is violated.
-pub fn run_reduced(seed: u64, reduction: &Reduction) -> Result<Done, Failure> {
+pub fn run_reduced(seed: u64, reduction: &Reduction) -> Result<RunSummary, Failure> {
     run_once(seed, reduction, None).map_err(|reason| {
-        let again = |reduction: &Reduction| run_once(seed, reduction, None).err();
-        let least = shrink::shrink(seed, (reduction, &reason), again);
+        let rerun = |reduction: &Reduction| run_once(seed, reduction, None).err();
+        let minimal = shrink::shrink(seed, (reduction, &reason), rerun);
         let log = log_path(seed);
         // Repeat the run with the event log enabled.
-        let again = run_once(seed, &least, Some(log.clone()));
-        let is_same = again.is_err();
-        say(&format!(
+        let rerun = run_once(seed, &minimal, Some(log.clone()));
+        let is_reproduced = rerun.is_err();
+        eprint_line(&format!(
             "seed {seed:#018x} failed: {reason}\n{:?}\nits events: {}{}\nThe same fails with less:\n    \
-             cargo run --release -p gridkv-sim -- --seed {seed:#x}{least}",
-            least.options(seed),
+             cargo run --release -p gridkv-sim -- --seed {seed:#x}{minimal}",
+            minimal.options(seed),
             log.display(),
-            if is_same { "" } else { " (and it did not fail when it was run again!)" },
+            if is_reproduced { "" } else { " (and it did not fail when it was run again!)" },
         ));
         Failure { seed, reason }
     })
 }
 
-fn run_once(seed: u64, reduction: &Reduction, log: Option<PathBuf>) -> Result<Done, String> {
+fn run_once(seed: u64, reduction: &Reduction, log: Option<PathBuf>) -> Result<RunSummary, String> {
     // Discard probes left over from an earlier failed run.
     drop(probe::take());
     let outcome = catch_unwind(AssertUnwindSafe(|| {
@@ -179,12 +179,12 @@ fn run_once(seed: u64, reduction: &Reduction, log: Option<PathBuf>) -> Result<Do
         for (name, count) in probe::take() {
             world.report.add(&format!("probe: {name}"), count);
         }
-        Done { hash: world.trace.hash(), report: std::mem::take(&mut world.report) }
+        RunSummary { hash: world.trace.hash(), report: std::mem::take(&mut world.report) }
     }));
-    outcome.map_err(|panic| text_of(&*panic))
+    outcome.map_err(|panic| panic_message(&*panic))
 }
 
-fn text_of(panic: &dyn std::any::Any) -> String {
+fn panic_message(panic: &dyn std::any::Any) -> String {
     let text = panic.downcast_ref::<String>().cloned();
     let text = text.or_else(|| panic.downcast_ref::<&str>().map(|it| (*it).to_owned()));
     text.unwrap_or_else(|| "panic without a message".to_owned())
@@ -240,11 +240,11 @@ const REQUIRED_PROBES: &[&str] = &[
 ///
 /// Panics if any event occurred too rarely.
 pub fn assert_coverage(report: &Report, seed_count: u64) {
-    let at_least = |what: &str, amount: u64| {
-        let sum = report.sum(what);
+    let at_least = |counter: &str, amount: u64| {
+        let sum = report.sum(counter);
         assert!(
             sum >= amount,
-            "{what}: {sum} in {seed_count} runs, fewer than {amount}:\n{report}"
+            "{counter}: {sum} in {seed_count} runs, fewer than {amount}:\n{report}"
         );
     };
     at_least("operations", seed_count * 50);
@@ -276,11 +276,12 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
     for fault in ["Erase", "WildJump"] {
         at_least(&format!("faults: {fault}"), seed_count / 1_000);
     }
-    for what in ["faults: Outage", "power cuts", "stores lost when a peer had missed", "backups"] {
-        at_least(what, seed_count / 50);
+    for counter in ["faults: Outage", "power cuts", "stores lost when a peer had missed", "backups"]
+    {
+        at_least(counter, seed_count / 50);
     }
-    for what in ["quorums", "keys of scans", "rejected repairs", "confirmations", "votes"] {
-        at_least(&format!("checked: {what}"), seed_count / 50);
+    for counter in ["quorums", "keys of scans", "rejected repairs", "confirmations", "votes"] {
+        at_least(&format!("checked: {counter}"), seed_count / 50);
     }
     at_least("moves", seed_count / 2);
     at_least("restarts during catch-up", seed_count / 50);

@@ -15,7 +15,7 @@ use gridkv_storage::{Durability, Storage};
 use super::event::Event;
 use super::network::{first_address, member_of};
 use super::options::{Backend, Options};
-use super::process::{OP_COUNT_MAX, Port, Process, Start};
+use super::process::{OP_COUNT_MAX, Port, Process, Settings};
 use super::properties::replicas_keep_acknowledged_writes;
 use super::store;
 use super::stream::{seed_of, stream};
@@ -33,7 +33,7 @@ impl World {
         let it = &mut self.nodes[node];
         it.run += 1;
         it.is_starting = false;
-        it.is_doomed = false;
+        it.has_failed_wal = false;
         it.wake_at = None;
         let (run, options) = (it.run, &self.options);
         let seed = |name: &str| seed_of(options.seed, name, (node as u64) << 32 | run);
@@ -44,11 +44,11 @@ impl World {
             Ok(stores) => stores,
             // Retry later.
             Err(error) if it.disks.iter().any(|it| it.faults() != DiskFaults::NONE) => {
-                self.trace.say(self.now, || format!("n{node} cannot start: {error}"));
+                self.trace.log(self.now, || format!("n{node} cannot start: {error}"));
                 // The process exits, which also cancels its in-flight writes (seed 0x7e1ef).
                 it.disks.iter().for_each(SimulatedDisk::kill);
                 self.report.count("starts that a disk has refused");
-                return self.start_later(node, 3_000);
+                return self.schedule_start(node, 3_000);
             }
             Err(error) => panic!("node {node} cannot open its store: {error}"),
         };
@@ -64,9 +64,9 @@ impl World {
             Backend::File => options.durability,
             Backend::Memory => Durability::None,
         };
-        let start = Start {
+        let start = Settings {
             member: self.membership(node, now),
-            is_joining: self.nodes[node].kept.is_none(),
+            is_joining: self.nodes[node].durable_state.is_none(),
             stores,
             disks: self.nodes[node].disks.clone(),
             durability,
@@ -79,8 +79,8 @@ impl World {
             seed,
         };
         self.nodes[node].process = Some(Process::new(start));
-        self.trace.note(self.now, [9, node as u64, run]);
-        self.trace.say(self.now, || format!("n{node} starts its run {run}"));
+        self.trace.record(self.now, [9, node as u64, run]);
+        self.trace.log(self.now, || format!("n{node} starts its run {run}"));
         self.report.count("starts");
         for (ends, link) in &mut self.network.links {
             if ends.0.0 == node {
@@ -95,33 +95,33 @@ impl World {
     /// one that another node used before.
     fn assign_address(&mut self, node: usize) {
         let it = &self.nodes[node];
-        if it.run == 0 || !self.options.has_moves {
+        if it.run == 0 || !self.options.has_address_changes {
             return;
         }
         let seed = seed_of(self.options.seed, "addresses", (node as u64) << 32 | it.run);
         let rng = &mut stream(seed, "draw");
         // Nodes that have never run must find their initial address unused.
-        let known = self.nodes.iter().filter(|other| other.run > 0);
-        let known: Vec<SocketAddr> = known.map(|other| other.address).collect();
+        let used = self.nodes.iter().filter(|other| other.run > 0);
+        let used: Vec<SocketAddr> = used.map(|other| other.address).collect();
         let fresh = SocketAddr::new(first_address(node).ip(), 7_000 + rng.u16(1..50_000));
-        let wanted = match rng.u8(..4) {
+        let preferred = match rng.u8(..4) {
             0 => it.address,
             1 => fresh,
-            _ => known[rng.usize(..known.len())],
+            _ => used[rng.usize(..used.len())],
         };
-        let is_taken = self.running().any(|(other, _)| self.nodes[other].address == wanted);
-        let address = if is_taken { fresh } else { wanted };
+        let is_in_use = self.running().any(|(other, _)| self.nodes[other].address == preferred);
+        let address = if is_in_use { fresh } else { preferred };
         if std::mem::replace(&mut self.nodes[node].address, address) != address {
             self.report.count("moves");
-            self.trace.say(self.now, || format!("n{node} is at {address}"));
+            self.trace.log(self.now, || format!("n{node} is at {address}"));
         }
     }
 
     /// Returns the node at an address, if any.
     pub(super) fn node_at(&self, address: SocketAddr) -> Option<usize> {
-        let is_there = |node: &usize| self.nodes[*node].address == address;
-        let running = self.running().map(|(node, _)| node).find(is_there);
-        running.or_else(|| (0..self.nodes.len()).find(is_there))
+        let is_present = |node: &usize| self.nodes[*node].address == address;
+        let running = self.running().map(|(node, _)| node).find(is_present);
+        running.or_else(|| (0..self.nodes.len()).find(is_present))
     }
 
     /// Creates the membership state machine for a starting process.
@@ -139,9 +139,9 @@ impl World {
         }
         let is_first = node == 0 && it.identity == 0;
         // If addresses can change, seed each node with the last known address of every node.
-        let seed_count = if options.has_moves { self.nodes.len() } else { 2 };
+        let seed_count = if options.has_address_changes { self.nodes.len() } else { 2 };
         let seeds = self.nodes.iter().take(seed_count).map(|other| other.address);
-        let is_alone = is_first && (it.run == 1 || !options.has_moves);
+        let is_alone = is_first && (it.run == 1 || !options.has_address_changes);
         let own = Own {
             member,
             seeds: if is_alone { Vec::new() } else { seeds.collect() },
@@ -152,9 +152,10 @@ impl World {
             replaces: it.replaces.clone(),
             drift_max: options.drift_max,
         };
-        let kept = it.kept.as_deref();
-        let consensus = Consensus::new(own, kept, seed("cluster"), seed("agreement"), self.now)
-            .expect("the persisted state is valid");
+        let durable_state = it.durable_state.as_deref();
+        let consensus =
+            Consensus::new(own, durable_state, seed("cluster"), seed("agreement"), self.now)
+                .expect("the persisted state is valid");
         Member::new(now, swim, consensus, member::Config::default())
     }
 
@@ -163,11 +164,11 @@ impl World {
         let it = &mut self.nodes[node];
         let Some(process) = it.process.take() else { return };
         it.own = process.own().or(it.own);
-        self.report.raise("most operations", process.most.ops as u64);
-        self.watch.note_held(&process.most);
+        self.report.raise("most operations", process.peak.ops as u64);
+        self.monitor.record_peak(&process.peak);
         self.report.add("commands forwarded", process.forwarded_count());
-        self.trace.note(self.now, [10, node as u64, u64::from(with_machine)]);
-        self.trace.say(self.now, || format!("n{node} dies, with its machine: {with_machine}"));
+        self.trace.record(self.now, [10, node as u64, u64::from(with_machine)]);
+        self.trace.log(self.now, || format!("n{node} dies, with its machine: {with_machine}"));
         it.is_paused = false;
         it.backlog.clear();
         for disk in &it.disks {
@@ -180,18 +181,18 @@ impl World {
         }
         // Drop the process only after its disks are detached, so that it cannot write any more.
         drop(process);
-        for client in self.ledger.abandon(node) {
+        for client in self.history.abandon(node) {
             self.report.count("operations cut off");
             self.clients.release(client);
             let pause = self.clients.think();
             self.after(pause, Event::Client(client));
         }
         // A crashed machine does not reset its connections, so peers detect the failure late.
-        let noticed = Duration::from_millis(if with_machine { 4_000 } else { 50 });
+        let detection_max = Duration::from_millis(if with_machine { 4_000 } else { 50 });
         let all: Vec<(Port, Port)> = self.network.links.keys().copied().collect();
         for ends in all {
             if ends.1.0 == node {
-                self.break_link(ends, noticed);
+                self.break_link(ends, detection_max);
             } else if ends.0.0 == node {
                 self.network.links.get_mut(&ends).expect("the link exists").cut_off();
             }
@@ -204,7 +205,7 @@ impl World {
         assert!(it.process.is_none());
         if !it.disks.is_empty() {
             it.store += 1 << 20;
-            (it.is_rolled_back, it.is_rotten) = (false, false);
+            (it.is_rolled_back, it.is_corrupted) = (false, false);
             it.disks = new_disks(&self.options, node, it.store);
             self.loss_tracker.lose(self.now, node, it.own);
         }
@@ -216,14 +217,14 @@ impl World {
         assert!(it.process.is_none());
         it.store += 1 << 20;
         it.identity += 1;
-        (it.is_rolled_back, it.is_rotten) = (false, false);
-        (it.kept, it.own) = (None, None);
+        (it.is_rolled_back, it.is_corrupted) = (false, false);
+        (it.durable_state, it.own) = (None, None);
         it.replaces = replaces.to_owned();
         it.disks = match self.options.backend {
             Backend::File => new_disks(&self.options, node, it.store),
             Backend::Memory => Vec::new(),
         };
-        self.start_later(node, 4_000);
+        self.schedule_start(node, 4_000);
     }
 }
 
@@ -247,14 +248,14 @@ fn open_stores(
 ) -> Result<Vec<Box<dyn Storage>>, OpenFailure> {
     let open = |index: u16| {
         let part = u64::from(index) << 32 | node.run;
-        let shard = store::Shard { index, count, has_own_key: node.kept.is_none() };
+        let shard = store::Shard { index, count, has_own_key: node.durable_state.is_none() };
         let seed = seed_of(options.seed, "store", part);
         match node.disks.get(usize::from(index)) {
             None => Ok(store::in_memory(shard, seed)),
             Some(disk) => {
-                let how = (options.cache_bytes_max, options.durability);
-                let may_lose_records = node.is_rotten || disk.faults().read_failure > 0.0;
-                store::on_disk(shard, disk.clone(), how, seed, (now, may_lose_records))
+                let store_settings = (options.cache_bytes_max, options.durability);
+                let may_lose_records = node.is_corrupted || disk.faults().read_failure > 0.0;
+                store::on_disk(shard, disk.clone(), store_settings, seed, (now, may_lose_records))
             }
         }
     };

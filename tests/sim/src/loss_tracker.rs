@@ -1,8 +1,8 @@
 //! Tracks the nodes that have lost data and have not yet recovered it from their peers.
 //!
 //! An acknowledged write survives as long as fewer replicas lose their stores simultaneously
-//! ([`LossTracker::most_at_once`]) than had to acknowledge it. Most runs stay within this limit: no
-//! fault may destroy more replicas than a quorum can tolerate ([`World::may_lose`]). In those runs,
+//! ([`LossTracker::max_simultaneous`]) than had to acknowledge it. Most runs stay within this limit: no
+//! fault may destroy more replicas than a quorum can tolerate ([`World::may_lose_data`]). In those runs,
 //! every majority write must exist at the end, no matter how often each individual node fails.
 
 use std::collections::BTreeSet;
@@ -45,8 +45,8 @@ impl LossTracker {
 
     /// Records that a member's data is complete again.
     pub(super) fn heal(&mut self, at: Instant, node: usize, own: Option<NodeId>) {
-        let is_its = |it: &&mut Loss| it.node == node && Some(it.own) == own;
-        let open = self.losses.iter_mut().filter(is_its).filter(|it| it.healed_at.is_none());
+        let is_for_member = |it: &&mut Loss| it.node == node && Some(it.own) == own;
+        let open = self.losses.iter_mut().filter(is_for_member).filter(|it| it.healed_at.is_none());
         open.for_each(|it| it.healed_at = Some(at));
     }
 
@@ -65,12 +65,16 @@ impl LossTracker {
         self.losses.len()
     }
 
-    /// Returns the maximum number of machines on which members selected by `counts` were missing
+    /// Returns the maximum number of machines on which members selected by `is_selected` were missing
     /// data simultaneously, from `since` on. Two members on one machine count once: one replaces
     /// the other, so they are never in the same replica set.
-    pub(super) fn most_at_once(&self, since: Instant, counts: impl Fn(NodeId) -> bool) -> usize {
-        let ended = |it: &Loss| it.healed_at.is_some_and(|at| at <= since);
-        let relevant = |it: &&Loss| !ended(it) && counts(it.own);
+    pub(super) fn max_simultaneous(
+        &self,
+        since: Instant,
+        is_selected: impl Fn(NodeId) -> bool,
+    ) -> usize {
+        let is_healed = |it: &Loss| it.healed_at.is_some_and(|at| at <= since);
+        let relevant = |it: &&Loss| !is_healed(it) && is_selected(it.own);
         let relevant: Vec<&Loss> = self.losses.iter().filter(relevant).collect();
         let open_at = |at: Instant| {
             let is_open = |it: &&&Loss| it.at <= at && it.healed_at.is_none_or(|end| end > at);
@@ -82,17 +86,17 @@ impl LossTracker {
 
 impl World {
     /// Returns the number of replicas that a slot can lose and still have a majority.
-    pub(super) fn spare_count(&self) -> usize {
+    pub(super) fn tolerated_losses(&self) -> usize {
         usize::from(self.options.replica_count.saturating_sub(1)) / 2
     }
 
-    /// Like `spare_count`, but accounts for slots that do not yet have all of their replicas.
-    fn present_spare_count(&self) -> usize {
+    /// Like `tolerated_losses`, but accounts for slots that do not yet have all of their replicas.
+    fn current_tolerated_losses(&self) -> usize {
         let topologies = self.running().filter_map(|(_, process)| process.topology());
         let newest = topologies.max_by_key(|it| it.epoch);
-        let counts = newest.iter().flat_map(|it| it.slots.iter().map(|run| run.present.len()));
-        let present = counts.min().map_or(0, |count| count.saturating_sub(1) / 2);
-        present.min(self.spare_count())
+        let is_selected = newest.iter().flat_map(|it| it.slots.iter().map(|run| run.present.len()));
+        let present = is_selected.min().map_or(0, |count| count.saturating_sub(1) / 2);
+        present.min(self.tolerated_losses())
     }
 
     /// Returns `true` if the node loses data when its process stops.
@@ -101,37 +105,38 @@ impl World {
     }
 
     /// Returns `true` if a fault may destroy the node's data now.
-    pub(super) fn may_lose(&self, node: usize) -> bool {
+    pub(super) fn may_lose_data(&self, node: usize) -> bool {
         let it = &self.nodes[node];
         let own = it.process.as_ref().and_then(|process| process.own()).or(it.own);
         let is_other = |(at, lost): &(usize, NodeId)| *at != node && Some(*lost) != own;
         let others =
-            self.loss_tracker.open().filter(is_other).count() + self.other_doomed_count(node);
-        let is_alone = own.is_some_and(|own| self.is_only_copy(own));
-        !is_alone && (!self.options.is_within_tolerance || others < self.present_spare_count())
+            self.loss_tracker.open().filter(is_other).count() + self.other_failed_wal_count(node);
+        let is_sole_replica = own.is_some_and(|own| self.is_only_replica(own));
+        !is_sole_replica
+            && (!self.options.is_within_tolerance || others < self.current_tolerated_losses())
     }
 
     /// Returns the number of other nodes whose WAL has failed or may fail now, and that will lose
     /// data in the resulting restart. Returns 0 if `node` is itself such a node, so that these
     /// nodes do not wait for each other (seed 0x2626e6b).
-    fn other_doomed_count(&self, node: usize) -> usize {
-        let is_sound = |disk: &SimulatedDisk| {
+    fn other_failed_wal_count(&self, node: usize) -> usize {
+        let is_healthy = |disk: &SimulatedDisk| {
             let faults = disk.faults();
             faults.sync_failure + faults.write_failure == 0.0
         };
-        let is_doomed = |at: usize| {
+        let has_failed_wal = |at: usize| {
             let it = &self.nodes[at];
-            self.is_volatile(at) && (it.is_doomed || !it.disks.iter().all(is_sound))
+            self.is_volatile(at) && (it.has_failed_wal || !it.disks.iter().all(is_healthy))
         };
-        let others = (0..self.nodes.len()).filter(|at| *at != node && is_doomed(*at));
-        if is_doomed(node) { 0 } else { others.count() }
+        let others = (0..self.nodes.len()).filter(|at| *at != node && has_failed_wal(*at));
+        if has_failed_wal(node) { 0 } else { others.count() }
     }
 
     /// Returns `true` if a member holds the only replica of some slots, for example after the
     /// second of two members has left and while another joins. Always `false` with a replication
     /// factor of 1, where every node has such slots and no write is guaranteed to survive a loss
     /// (seed 0x557506).
-    fn is_only_copy(&self, own: NodeId) -> bool {
+    fn is_only_replica(&self, own: NodeId) -> bool {
         let topologies = self.running().filter_map(|(_, process)| process.topology());
         let newest = topologies.max_by_key(|it| it.epoch);
         let newest = newest.filter(|it| it.replica_count > 1);
@@ -140,7 +145,7 @@ impl World {
 
     /// Returns `true` if a fault may stop the node's process now.
     pub(super) fn may_stop(&self, node: usize) -> bool {
-        !self.is_volatile(node) || self.may_lose(node)
+        !self.is_volatile(node) || self.may_lose_data(node)
     }
 
     /// Marks the node's loss as healed if the node has recovered its data.
@@ -149,7 +154,7 @@ impl World {
             return;
         }
         let it = &self.nodes[node];
-        let Some(process) = it.process.as_ref().filter(|_| !it.is_rotten) else { return };
+        let Some(process) = it.process.as_ref().filter(|_| !it.is_corrupted) else { return };
         let Some(own) = process.own().filter(|_| self.loss_tracker.is_open(node)) else { return };
         let is_recovering = process.topology().is_none_or(|it| it.recovering.contains(&own.0));
         if process.replica_state() == ReplicaState::Serving && !is_recovering {
@@ -159,7 +164,7 @@ impl World {
 }
 
 /// Time limit for a majority to start serving all requests.
-pub(super) const MAJORITY_MAX: Duration = Duration::from_secs(20);
+pub(super) const MAJORITY_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[cfg(test)]
 mod tests {
@@ -171,16 +176,16 @@ mod tests {
         let mut loss_tracker = LossTracker::default();
         loss_tracker.lose(at(1), 0, Some(NodeId(1)));
         loss_tracker.lose(at(2), 0, Some(NodeId(1)));
-        assert_eq!(loss_tracker.most_at_once(at(0), |_| true), 1);
+        assert_eq!(loss_tracker.max_simultaneous(at(0), |_| true), 1);
         loss_tracker.heal(at(3), 0, Some(NodeId(1)));
         loss_tracker.lose(at(4), 1, Some(NodeId(2)));
-        assert_eq!(loss_tracker.most_at_once(at(0), |_| true), 1);
-        assert_eq!(loss_tracker.most_at_once(at(0), |own| own == NodeId(3)), 0);
+        assert_eq!(loss_tracker.max_simultaneous(at(0), |_| true), 1);
+        assert_eq!(loss_tracker.max_simultaneous(at(0), |own| own == NodeId(3)), 0);
         loss_tracker.lose(at(5), 2, Some(NodeId(3)));
         loss_tracker.lose(at(5), 3, None);
-        assert_eq!(loss_tracker.most_at_once(at(0), |_| true), 2);
+        assert_eq!(loss_tracker.max_simultaneous(at(0), |_| true), 2);
         loss_tracker.heal(at(6), 1, Some(NodeId(2)));
-        assert_eq!(loss_tracker.most_at_once(at(6), |_| true), 1);
+        assert_eq!(loss_tracker.max_simultaneous(at(6), |_| true), 1);
         assert_eq!(loss_tracker.open().collect::<Vec<_>>(), [(2, NodeId(3))]);
     }
 }

@@ -8,29 +8,29 @@ use std::time::Duration;
 
 use super::changes::Departure;
 use super::history::Kind;
-use super::loss_tracker::MAJORITY_MAX;
+use super::loss_tracker::MAJORITY_TIMEOUT;
 use super::world::World;
 use gridkv_cluster::quorum::Level;
 
 /// Maximum number of attempts for each operation.
-const TRY_COUNT: usize = 20;
+const ATTEMPT_COUNT_MAX: usize = 20;
 /// Time limit for nodes to find each other after a partition.
-const FOUND_MAX: Duration = Duration::from_secs(90);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Maximum number of keys to test.
 const KEY_COUNT_MAX: usize = 8;
 
 impl World {
     /// Repairs and tests a majority, if one exists that has lost no data.
-    pub(super) fn try_majority(&mut self) {
-        let Some(others) = self.choose_others() else { return };
-        self.trace.say(self.now, || format!("all but {others:?} are repaired"));
-        self.trouble.end();
+    pub(super) fn test_majority(&mut self) {
+        let Some(excluded) = self.choose_excluded() else { return };
+        self.trace.log(self.now, || format!("all but {excluded:?} are repaired"));
+        self.injector.end();
         self.network.set_calm(true);
-        for node in &others {
-            self.leave_out(*node);
+        for node in &excluded {
+            self.exclude(*node);
         }
         let count = self.options.node_count;
-        let chosen: Vec<usize> = (0..count).filter(|node| !others.contains(node)).collect();
+        let chosen: Vec<usize> = (0..count).filter(|node| !excluded.contains(node)).collect();
         self.majority.clone_from(&chosen);
         chosen.iter().for_each(|node| self.repair(*node));
         self.resume_delivery();
@@ -42,8 +42,11 @@ impl World {
                 |other: &usize| process.is_some_and(|it| it.sees(world.nodes[*other].id(*other)));
             chosen.iter().all(sees)
         };
-        let do_see = |world: &Self| chosen.iter().all(|node| sees_all(world, *node));
-        assert!(self.run_until(FOUND_MAX, do_see), "a majority does not meet: {chosen:?}");
+        let all_connected = |world: &Self| chosen.iter().all(|node| sees_all(world, *node));
+        assert!(
+            self.run_until(DISCOVERY_TIMEOUT, all_connected),
+            "a majority does not meet: {chosen:?}"
+        );
         let started = self.now;
         let serves = |world: &Self, node: usize| {
             let process = world.nodes[node].process.as_ref();
@@ -52,73 +55,77 @@ impl World {
                     && it.replica_state() == gridkv_cluster::quorum::ReplicaState::Serving
             })
         };
-        let do_serve = |world: &Self| chosen.iter().all(|node| serves(world, *node));
-        assert!(self.run_until(MAJORITY_MAX, do_serve), "a majority does not serve: {chosen:?}");
+        let all_serving = |world: &Self| chosen.iter().all(|node| serves(world, *node));
+        assert!(
+            self.run_until(MAJORITY_TIMEOUT, all_serving),
+            "a majority does not serve: {chosen:?}"
+        );
         let keys = self.options.key_count.min(KEY_COUNT_MAX);
         for key in 0..keys {
             let is_linearizable = self.clients.classes[key].uses_consensus();
             let level = if is_linearizable { Level::Linearizable } else { Level::Quorum };
-            self.attempt((&chosen, TRY_COUNT), key, Kind::Read, level);
+            self.attempt((&chosen, ATTEMPT_COUNT_MAX), key, Kind::Read, level);
         }
         for key in self.options.key_count..self.options.key_count + 3 {
-            self.attempt((&chosen, TRY_COUNT), key, Kind::Write, Level::Quorum);
-            self.attempt((&chosen, TRY_COUNT), key, Kind::Append, Level::Linearizable);
+            self.attempt((&chosen, ATTEMPT_COUNT_MAX), key, Kind::Write, Level::Quorum);
+            self.attempt((&chosen, ATTEMPT_COUNT_MAX), key, Kind::Append, Level::Linearizable);
         }
         self.majority.clear();
-        let took = self.now.saturating_since(started);
+        let elapsed = self.now.saturating_since(started);
         self.report.count("majorities that were tried");
-        self.report.raise("most ms that a majority took", took.as_millis() as u64);
+        self.report.raise("most ms that a majority took", elapsed.as_millis() as u64);
     }
 
     /// Chooses the nodes to exclude, at most as many as every slot can tolerate: those that have
     /// lost data, plus random others. Returns `None` if too many have lost data or not all nodes
     /// are members.
-    fn choose_others(&mut self) -> Option<BTreeSet<usize>> {
+    fn choose_excluded(&mut self) -> Option<BTreeSet<usize>> {
         let options = &self.options;
-        let is_wild = options.faults.wild_jump.is_some();
-        let spare = self.spare_count();
-        if !options.is_within_tolerance || is_wild || spare == 0 {
+        let has_wild_jumps = options.faults.wild_jump.is_some();
+        let spare = self.tolerated_losses();
+        if !options.is_within_tolerance || has_wild_jumps || spare == 0 {
             return None;
         }
         let topologies = self.running().filter_map(|(_, process)| process.topology());
         let newest = topologies.max_by_key(|it| it.epoch)?;
         let is_member = |node: &usize| newest.member(self.nodes[*node].id(*node)).is_some();
-        let mut others: BTreeSet<usize> = self.loss_tracker.open().map(|(node, _)| node).collect();
-        others.extend((0..options.node_count).filter(|node| !is_member(node)));
+        let mut excluded: BTreeSet<usize> =
+            self.loss_tracker.open().map(|(node, _)| node).collect();
+        excluded.extend((0..options.node_count).filter(|node| !is_member(node)));
         // A node whose WAL has failed accepts no writes until it restarts.
-        others.extend((0..options.node_count).filter(|node| self.nodes[*node].is_doomed));
+        excluded.extend((0..options.node_count).filter(|node| self.nodes[*node].has_failed_wal));
         // A leaving member may disappear at any time, and its machine may be reused by a new, empty
         // node.
-        others.extend(self.departure.iter().flat_map(Departure::nodes));
+        excluded.extend(self.departure.iter().flat_map(Departure::nodes));
         // Replica sets that are still growing tolerate fewer failures.
         let can_spare = |set: &[u16]| set.is_empty() || (set.len() - 1) / 2 >= spare;
-        let is_young =
+        let is_growing =
             newest.slots.iter().any(|run| !can_spare(&run.present) || !can_spare(&run.next));
         let lost_count = self.loss_tracker.open().count();
-        if others.len().max(lost_count) > spare
-            || is_young
+        if excluded.len().max(lost_count) > spare
+            || is_growing
             || newest.members.len() < options.node_count
         {
             return None;
         }
-        while others.len() < spare {
-            others.insert(self.trouble.rng.usize(..self.options.node_count));
+        while excluded.len() < spare {
+            excluded.insert(self.injector.rng.usize(..self.options.node_count));
         }
-        Some(others)
+        Some(excluded)
     }
 
     /// Partitions a node away, and randomly also kills or pauses it. Some partitions are one-way,
     /// so the node's messages still reach the others.
-    fn leave_out(&mut self, node: usize) {
-        let rng = &mut self.trouble.rng;
-        let (how, is_heard) = (rng.u8(..3), rng.u8(..4) == 0);
+    fn exclude(&mut self, node: usize) {
+        let rng = &mut self.injector.rng;
+        let (mode, is_one_way) = (rng.u8(..3), rng.u8(..4) == 0);
         for other in (0..self.options.node_count).filter(|other| *other != node) {
             self.network.cut(self.now, other, node);
-            if !is_heard {
+            if !is_one_way {
                 self.network.cut(self.now, node, other);
             }
         }
-        match how {
+        match mode {
             0 if self.may_stop(node) => self.stop(node, false),
             1 if self.nodes[node].process.is_some() => self.nodes[node].is_paused = true,
             _ => {}

@@ -9,53 +9,53 @@ use std::time::Duration;
 use gridkv_cluster::quorum::Level;
 
 use super::event::Event;
+use super::injector::Heal;
 use super::process::Port;
-use super::trouble::Heal;
 use super::world::World;
 
 /// Maximum number of power failures per run that target a superseded write.
-const AIMED_COUNT_MAX: u64 = 3;
+const TARGETED_CUTS_MAX: u64 = 3;
 
 impl World {
     /// Schedules a power failure after the node's next reply. The node is receiving a write that is
     /// superseded by another write, which may not be durable yet.
     pub(super) fn aim_power_cut(&mut self, node: usize) {
         let is_writing = self.nodes[node].disks.iter().any(|disk| disk.in_flight_count() > 0);
-        let what = "aimed power cuts";
+        let counter = "aimed power cuts";
         if is_writing
             && self.options.faults.power_cut.is_some()
-            && self.report.get(what) < AIMED_COUNT_MAX
+            && self.report.get(counter) < TARGETED_CUTS_MAX
         {
-            self.trouble.fails_after_answer = Some(node);
-            self.report.count(what);
+            self.injector.fails_after_reply = Some(node);
+            self.report.count(counter);
         }
     }
 
     /// Triggers a scheduled power failure if the node has replied while a disk write is in flight.
     /// Half of the time, all machines lose power.
-    pub(super) fn fail_after_answer(&mut self, node: usize) {
+    pub(super) fn fail_after_reply(&mut self, node: usize) {
         let is_writing = self.nodes[node].disks.iter().any(|disk| disk.in_flight_count() > 0);
-        let is_meant = self.trouble.fails_after_answer == Some(node);
-        if !is_meant || !is_writing || self.trouble.rests(self.now) {
+        let is_target = self.injector.fails_after_reply == Some(node);
+        if !is_target || !is_writing || self.injector.is_suspended(self.now) {
             return;
         }
-        self.trouble.fails_after_answer = None;
+        self.injector.fails_after_reply = None;
         if !self.may_stop(node) || self.nodes[node].process.is_none() {
             return;
         }
-        self.deliver_answers(node);
-        let are_all =
-            self.trouble.rng.bool() && !(0..self.nodes.len()).any(|it| self.is_volatile(it));
+        self.deliver_replies(node);
+        let is_cluster_wide =
+            self.injector.rng.bool() && !(0..self.nodes.len()).any(|it| self.is_volatile(it));
         let running: Vec<usize> = self.running().map(|(it, _)| it).collect();
-        for it in running.into_iter().filter(|it| are_all || *it == node) {
+        for it in running.into_iter().filter(|it| is_cluster_wide || *it == node) {
             self.stop(it, true);
-            self.start_later(it, 60);
+            self.schedule_start(it, 60);
         }
-        self.report.count(if are_all { "power cuts of all" } else { "power cuts" });
+        self.report.count(if is_cluster_wide { "power cuts of all" } else { "power cuts" });
     }
 
     /// Delivers a node's in-flight replies, which arrive even though the node is about to fail.
-    fn deliver_answers(&mut self, node: usize) {
+    fn deliver_replies(&mut self, node: usize) {
         let has_sent = |ends: &&(Port, Port)| ends.1.0 == node;
         let links: Vec<_> = self.network.links.keys().filter(has_sent).copied().collect();
         for ends in links {
@@ -75,9 +75,9 @@ impl World {
     /// Partitions one peer away, and schedules the loss of the node's store.
     pub(super) fn cut_off_before_loss(&mut self, node: usize) {
         let count = self.options.node_count;
-        let peer = (node + self.trouble.rng.usize(1..count)) % count;
-        let cuts = self.cut_around(&[peer]);
-        let time = Duration::from_millis(20) + self.trouble.up_to(1_000);
+        let peer = (node + self.injector.rng.usize(1..count)) % count;
+        let cuts = self.isolate(&[peer]);
+        let time = Duration::from_millis(20) + self.injector.up_to(1_000);
         self.after(time, Event::Heal(Heal::Missed { node, peer, cuts }));
         // Use an otherwise unused key. The node acknowledges the write, which then waits for the
         // peer.
@@ -86,16 +86,20 @@ impl World {
 
     /// Destroys the node's store after the peer has missed the latest writes, and heals the peer's
     /// partition.
-    pub(super) fn lose_latest(&mut self, (node, peer): (usize, usize), cuts: &[(usize, usize)]) {
-        if self.nodes[node].process.is_some() && self.may_lose(node) {
+    pub(super) fn lose_store_after_missed_writes(
+        &mut self,
+        (node, peer): (usize, usize),
+        cuts: &[(usize, usize)],
+    ) {
+        if self.nodes[node].process.is_some() && self.may_lose_data(node) {
             self.stop(node, true);
             self.erase(node);
-            self.start_later(node, 60);
+            self.schedule_start(node, 60);
             self.report.count("stores lost when a peer had missed writes");
-            if self.trouble.rng.u8(..3) == 0 {
+            if self.injector.rng.u8(..3) == 0 {
                 // Writes that the lost store acknowledged keep waiting for the peer until the new
                 // store is known.
-                let time = Duration::from_millis(100) + self.trouble.up_to(1_000);
+                let time = Duration::from_millis(100) + self.injector.up_to(1_000);
                 return self.after(time, Event::Heal(Heal::Cuts(cuts.to_vec())));
             }
             // Otherwise the peer would immediately receive the writes queued in its connections.

@@ -28,7 +28,7 @@ pub(super) struct Lane {
     pub(super) frames: VecDeque<Sent>,
     latest: Instant,
     /// If set, frames in this direction are dropped.
-    pub(super) is_mute: bool,
+    pub(super) is_muted: bool,
     /// Set while a delivery event is scheduled for this lane.
     pub(super) is_scheduled: bool,
 }
@@ -70,11 +70,11 @@ pub(super) struct Network {
     /// Additional delay of a node's messages.
     pub(super) stalls: Vec<Duration>,
     /// Time until which each node's requests are delayed.
-    held: Vec<Instant>,
+    requests_held_until: Vec<Instant>,
     /// Number of active faults that block each node's incoming and outgoing topology messages.
     pub(super) deaf: Vec<u32>,
     pub(super) links: BTreeMap<(Port, Port), Link>,
-    controls: BTreeMap<(usize, usize), Instant>,
+    last_control_at: BTreeMap<(usize, usize), Instant>,
     pub(super) is_calm: bool,
 }
 
@@ -86,10 +86,10 @@ impl Network {
             cuts: vec![vec![0; node_count]; node_count],
             cut_at: vec![vec![Instant::ZERO; node_count]; node_count],
             stalls: vec![Duration::ZERO; node_count],
-            held: vec![Instant::ZERO; node_count],
+            requests_held_until: vec![Instant::ZERO; node_count],
             deaf: vec![0; node_count],
             links: BTreeMap::new(),
-            controls: BTreeMap::new(),
+            last_control_at: BTreeMap::new(),
             is_calm: true,
         }
     }
@@ -143,15 +143,16 @@ impl Network {
     /// Returns the time until which a frame is delayed. A reply is delayed on its own; a request is
     /// delayed together with all other requests of its node.
     fn held_until(&mut self, now: Instant, initiator: usize, lane: usize) -> Instant {
-        let permille = if self.is_calm { 0 } else { self.options.held_permille };
+        let permille = if self.is_calm { 0 } else { self.options.delayed_permille };
         let is_request = lane == 0;
-        let is_free = !is_request || self.held[initiator] <= now;
-        let mut until = if is_request { self.held[initiator] } else { Instant::ZERO };
+        let is_free = !is_request || self.requests_held_until[initiator] <= now;
+        let mut until =
+            if is_request { self.requests_held_until[initiator] } else { Instant::ZERO };
         if permille > 0 && is_free && self.rng.u32(0..1_000) < permille {
-            until = now + self.up_to(self.options.held_max);
+            until = now + self.up_to(self.options.extra_delay_max);
         }
         if is_request {
-            self.held[initiator] = until;
+            self.requests_held_until[initiator] = until;
         }
         until
     }
@@ -159,18 +160,18 @@ impl Network {
     /// Returns the arrival times of a datagram: none if it is lost, two if it is duplicated.
     pub(super) fn datagram(&mut self, now: Instant, from: usize, to: usize) -> Vec<Instant> {
         let loss = if self.is_calm { 0 } else { self.options.loss_permille };
-        let twice = if self.is_calm { 0 } else { self.options.twice_permille };
+        let duplicate = if self.is_calm { 0 } else { self.options.duplicate_permille };
         if self.rng.u32(0..1_000) < loss || self.is_cut(from, to) {
             return Vec::new();
         }
-        let count = if self.rng.u32(0..1_000) < twice { 2 } else { 1 };
+        let count = if self.rng.u32(0..1_000) < duplicate { 2 } else { 1 };
         (0..count).map(|_| now + self.delay(from, to)).collect()
     }
 
     /// Returns the arrival time of a message on an ordered connection.
     pub(super) fn control(&mut self, now: Instant, from: usize, to: usize) -> Instant {
         let at = now + self.delay(from, to);
-        let latest = self.controls.entry((from, to)).or_default();
+        let latest = self.last_control_at.entry((from, to)).or_default();
         *latest = at.max(*latest + Duration::from_nanos(1));
         *latest
     }
@@ -190,7 +191,7 @@ impl Network {
         let link = self.links.entry((initiator, acceptor)).or_default();
         assert!(link.is_up);
         let lane = &mut link.lanes[lane];
-        if lane.is_mute {
+        if lane.is_muted {
             return None;
         }
         lane.latest = arrives.max(lane.latest);

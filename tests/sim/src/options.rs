@@ -21,51 +21,51 @@ pub enum Backend {
 }
 
 /// The mean interval between faults of one kind, or `None` if the fault is disabled.
-pub type Every = Option<Duration>;
+pub type MeanInterval = Option<Duration>;
 
 /// The mean interval of each kind of fault.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
     /// A process crashes. If it has a disk, its machine sometimes crashes with it.
-    pub crash: Every,
+    pub crash: MeanInterval,
     /// A node loses its disk.
-    pub erase: Every,
+    pub erase: MeanInterval,
     /// A node is paused.
-    pub pause: Every,
+    pub pause: MeanInterval,
     /// Some nodes cannot reach some others.
-    pub partition: Every,
+    pub partition: MeanInterval,
     /// A process is killed and immediately restarted.
-    pub bounce: Every,
+    pub bounce: MeanInterval,
     /// A connection breaks.
-    pub reset: Every,
+    pub reset: MeanInterval,
     /// One direction of a connection drops everything, and the endpoints detect that late.
-    pub half_open: Every,
+    pub half_open: MeanInterval,
     /// A node's messages are delayed.
-    pub stall: Every,
+    pub stall: MeanInterval,
     /// A node receives no topology messages.
-    pub deaf: Every,
+    pub deaf: MeanInterval,
     /// A clock jumps within the allowed drift.
-    pub jump: Every,
+    pub jump: MeanInterval,
     /// A clock jumps far beyond the allowed drift.
-    pub wild_jump: Every,
+    pub wild_jump: MeanInterval,
     /// A disk returns errors for a while.
-    pub disk: Every,
+    pub disk: MeanInterval,
     /// A disk is slow for a while.
-    pub slow_disk: Every,
+    pub slow_disk: MeanInterval,
     /// All data is removed (a flush).
-    pub flush: Every,
+    pub flush: MeanInterval,
     /// A member leaves or dies permanently, and another one joins.
-    pub change: Every,
+    pub change: MeanInterval,
     /// The disks of a node are replaced by older copies of themselves.
-    pub roll_back: Every,
+    pub roll_back: MeanInterval,
     /// All nodes crash simultaneously.
-    pub outage: Every,
+    pub outage: MeanInterval,
     /// One machine, or all machines, lose power just after a reply.
-    pub power_cut: Every,
+    pub power_cut: MeanInterval,
     /// A node loses its disk while a peer has missed the latest writes.
-    pub missed: Every,
+    pub missed: MeanInterval,
     /// A cluster-wide backup starts.
-    pub backup: Every,
+    pub backup: MeanInterval,
 }
 
 /// Properties of the network.
@@ -78,14 +78,14 @@ pub struct Network {
     /// Lost datagrams per thousand.
     pub loss_permille: u32,
     /// Duplicated datagrams per thousand.
-    pub twice_permille: u32,
+    pub duplicate_permille: u32,
     /// Delayed frames per thousand. A delayed reply holds up the replies behind it, and a delayed
     /// request holds up all requests of its node.
-    pub held_permille: u32,
+    pub delayed_permille: u32,
     /// Maximum duration of such a delay.
-    pub held_max: Duration,
+    pub extra_delay_max: Duration,
     /// Maximum pause before a node reconnects.
-    pub pause_max: Duration,
+    pub reconnect_delay_max: Duration,
     /// Corrupted frames per 100,000. Each one breaks its connection.
     pub damage_per_100k: u32,
 }
@@ -117,23 +117,23 @@ pub struct Options {
     /// The durability level required to acknowledge a write.
     pub durability: Durability,
     /// Duration of the fault phase.
-    pub trouble: Duration,
+    pub fault_duration: Duration,
     /// If set, faults start immediately, while the cluster is still forming.
-    pub is_troubled_early: bool,
+    pub has_early_faults: bool,
     /// If set, clients start before all nodes have joined.
-    pub is_hasty: bool,
+    pub has_early_clients: bool,
     /// If set, simultaneous data losses never exceed what a quorum tolerates.
     pub is_within_tolerance: bool,
     /// If set, a majority is tested on its own before all nodes are repaired.
-    pub tries_majority: bool,
+    pub tests_majority: bool,
     /// If set, the run continues long after the last fault.
     pub has_epilogue: bool,
     /// If set, the workload targets rare interleavings.
-    pub is_aimed: bool,
+    pub is_targeted: bool,
     /// If set, nodes start with the previous protocol version and are upgraded at later restarts.
-    pub is_upgraded: bool,
+    pub has_upgrades: bool,
     /// If set, nodes often restart with a different address.
-    pub has_moves: bool,
+    pub has_address_changes: bool,
     /// If set, the nodes are spread over three zones.
     pub has_zones: bool,
     /// If set, the nodes use read leases.
@@ -148,8 +148,8 @@ pub struct Options {
     pub think_max: Duration,
     /// Maximum value size, in bytes.
     pub value_bytes_max: usize,
-    /// Percentage of register operations that are writes, if `is_aimed` is set.
-    pub change_percent: u8,
+    /// Percentage of register operations that are writes, if `is_targeted` is set.
+    pub write_percent: u8,
     /// Percentage of reads of linearizable keys that choose a random consistency level.
     pub weak_percent: u8,
     /// If set, some values have an expiry time.
@@ -176,9 +176,9 @@ pub struct Options {
     /// Duration of one disk step.
     pub disk_step: Duration,
     /// Percentage of membership state writes that fail. A failure stops the process.
-    pub keep_fails_percent: u8,
+    pub persist_failure_percent: u8,
     /// Percentage of membership state writes that are slow.
-    pub keep_slow_percent: u8,
+    pub persist_slow_percent: u8,
     /// Properties of the network.
     pub network: Network,
     /// The faults.
@@ -201,8 +201,8 @@ impl Options {
         let delay_min = Duration::from_micros(rng.u64(50..500));
         let drift_max = Duration::from_millis(500);
         // Most runs are short and dense with faults, because most failures appear early.
-        let is_brisk = rng.u8(..6) > 0;
-        let faults = draw_faults(rng, backend, if is_brisk { 5 } else { 1 });
+        let is_short = rng.u8(..6) > 0;
+        let faults = draw_faults(rng, backend, if is_short { 5 } else { 1 });
         let is_clock_bad = rng.bool();
         let repair_seconds = [2, 10, 600][stream(seed, "comparisons").usize(..3)];
         let mut options = Self {
@@ -213,25 +213,25 @@ impl Options {
             mail: draw_mail(seed),
             replica_count,
             backend,
-            trouble: Duration::from_millis(if is_brisk {
+            fault_duration: Duration::from_millis(if is_short {
                 rng.u64(2_000..9_000)
             } else {
                 rng.u64(12_000..60_000)
             }),
-            is_troubled_early: rng.u8(..5) == 0,
-            is_hasty: rng.u8(..8) == 0,
+            has_early_faults: rng.u8(..5) == 0,
+            has_early_clients: rng.u8(..8) == 0,
             is_within_tolerance: stream(seed, "atlas").u8(..5) > 0,
-            tries_majority: stream(seed, "majority").u8(..3) == 0,
+            tests_majority: stream(seed, "majority").u8(..3) == 0,
             has_epilogue: false,
-            is_aimed: false,
-            is_upgraded: stream(seed, "upgrades").u8(..4) == 0,
-            has_moves: false,
+            is_targeted: false,
+            has_upgrades: stream(seed, "upgrades").u8(..4) == 0,
+            has_address_changes: false,
             has_zones: false,
             has_read_leases: false,
             weight: if stream(seed, "weight").u8(..5) == 0 { 1 } else { 16 },
             client_count: rng.usize(1..=8),
             key_count,
-            change_percent: 50,
+            write_percent: 50,
             weak_percent: 20,
             think_max: Duration::from_millis([20, 100, 300, 1_000][rng.usize(..4)]),
             value_bytes_max: [40, 200, 3_000][rng.usize(..3)],
@@ -245,46 +245,46 @@ impl Options {
             section_slots: [256, 2_048, 2_048, 16_384][stream(seed, "sections").usize(..4)],
             sync_log_bytes: if rng.bool() { 64 << 10 } else { 256 << 10 },
             cache_bytes_max: if rng.bool() { 16 << 10 } else { 1 << 20 },
-            keep_fails_percent: 0,
-            keep_slow_percent: 0,
+            persist_failure_percent: 0,
+            persist_slow_percent: 0,
             disk_step: Duration::from_micros(rng.u64(30..300)),
             network: draw_network(rng, delay_min),
             faults,
         };
         let rng = &mut stream(seed, "keeps");
-        options.keep_fails_percent = [0, 0, 0, 5][rng.usize(..4)];
-        options.keep_slow_percent = [0, 0, 20][rng.usize(..3)];
-        options.aim();
-        options.draw_more();
+        options.persist_failure_percent = [0, 0, 0, 5][rng.usize(..4)];
+        options.persist_slow_percent = [0, 0, 20][rng.usize(..3)];
+        options.draw_targeting();
+        options.draw_dependent();
         options
     }
 
     /// Draws the options that depend on earlier ones.
-    fn draw_more(&mut self) {
+    fn draw_dependent(&mut self) {
         self.draw_changes();
-        self.draw_moments();
+        self.draw_timed_faults();
         self.draw_roll_backs();
         self.draw_epilogue();
-        self.draw_moves();
+        self.draw_address_changes();
         self.draw_leases();
         // The previous protocol version migrates slots without regard to zones.
-        self.has_zones = !self.is_upgraded && stream(self.seed, "zones").u8(..3) == 0;
+        self.has_zones = !self.has_upgrades && stream(self.seed, "zones").u8(..3) == 0;
     }
 
     /// Enables read leases in a third of the runs. If wall clocks are inaccurate, monotonic clocks
     /// also drift, by as much as nodes tolerate before they consider their wall clocks wrong.
     fn draw_leases(&mut self) {
         self.has_read_leases = stream(self.seed, "leases").u8(..3) == 0;
-        if self.has_read_leases && !self.has_true_clocks() {
+        if self.has_read_leases && !self.has_accurate_clocks() {
             self.monotonic_ppm = 5_000;
         }
     }
 
     /// Disables disk faults where the restart after a WAL failure could lose the only replica of
     /// the last sync interval.
-    fn spare_logs(&mut self) {
-        let may_lose = self.replica_count > 2 || !self.is_within_tolerance;
-        if !may_lose && self.durability != Durability::Commit {
+    fn restrict_disk_faults(&mut self) {
+        let may_lose_data = self.replica_count > 2 || !self.is_within_tolerance;
+        if !may_lose_data && self.durability != Durability::Commit {
             self.faults.disk = None;
         }
     }
@@ -292,47 +292,51 @@ impl Options {
     /// Enables membership changes in a third of the runs.
     fn draw_changes(&mut self) {
         let rng = &mut stream(self.seed, "changes");
-        let every = Duration::from_millis(rng.u64(500..6_000));
-        self.faults.change = (rng.u8(..3) == 0).then_some(every);
-        let is_alone_at_first = self.is_hasty || self.is_troubled_early;
+        let interval = Duration::from_millis(rng.u64(500..6_000));
+        self.faults.change = (rng.u8(..3) == 0).then_some(interval);
+        let is_alone_at_first = self.has_early_clients || self.has_early_faults;
         if self.node_count > 1 && (self.replica_count == 1 || is_alone_at_first) {
             // A version from a clock that was far ahead has only one replica until the other clocks
             // reach it an hour later, and its slots cannot migrate in the meantime.
             self.faults.wild_jump = None;
         }
-        self.spare_logs();
+        self.restrict_disk_faults();
     }
 
     /// Enables address changes in a third of the runs. Half of those runs also have full outages,
     /// provided that acknowledged writes are durable.
-    fn draw_moves(&mut self) {
+    fn draw_address_changes(&mut self) {
         let rng = &mut stream(self.seed, "moves");
-        self.has_moves = rng.u8(..3) == 0;
-        let has_logs = self.backend == Backend::File && self.durability == Durability::Commit;
-        let every = Duration::from_millis(rng.u64(500..6_000));
-        self.faults.outage = (self.has_moves && has_logs && rng.bool()).then_some(every);
+        self.has_address_changes = rng.u8(..3) == 0;
+        let has_durable_wal =
+            self.backend == Backend::File && self.durability == Durability::Commit;
+        let interval = Duration::from_millis(rng.u64(500..6_000));
+        self.faults.outage =
+            (self.has_address_changes && has_durable_wal && rng.bool()).then_some(interval);
     }
 
     /// Enables precisely timed faults and concurrent backups in many of the runs with durable
     /// commits.
-    fn draw_moments(&mut self) {
+    fn draw_timed_faults(&mut self) {
         let rng = &mut stream(self.seed, "moments");
-        let has_logs = self.backend == Backend::File && self.durability == Durability::Commit;
-        let mut every = |of_eight: u8, min: u64, max: u64| {
-            let every = Duration::from_millis(rng.u64(min..max));
-            (rng.u8(..8) < of_eight && has_logs).then_some(every)
+        let has_durable_wal =
+            self.backend == Backend::File && self.durability == Durability::Commit;
+        let mut interval = |eighths: u8, min: u64, max: u64| {
+            let interval = Duration::from_millis(rng.u64(min..max));
+            (rng.u8(..8) < eighths && has_durable_wal).then_some(interval)
         };
-        self.faults.power_cut = every(3, 50, 3_000);
-        self.faults.missed = every(2, 300, 3_000).filter(|_| self.replica_count > 2);
-        self.faults.backup = every(2, 300, 3_000);
+        self.faults.power_cut = interval(3, 50, 3_000);
+        self.faults.missed = interval(2, 300, 3_000).filter(|_| self.replica_count > 2);
+        self.faults.backup = interval(2, 300, 3_000);
     }
 
     /// Enables disk rollbacks in some of the runs with durable commits. These runs exclude the
     /// faults that would prevent peers from notifying the node of its rollback.
     fn draw_roll_backs(&mut self) {
         let rng = &mut stream(self.seed, "set back");
-        let has_logs = self.backend == Backend::File && self.durability == Durability::Commit;
-        if rng.u8(..8) > 0 || !has_logs || self.node_count < 3 {
+        let has_durable_wal =
+            self.backend == Backend::File && self.durability == Durability::Commit;
+        if rng.u8(..8) > 0 || !has_durable_wal || self.node_count < 3 {
             return;
         }
         self.faults = Faults {
@@ -348,7 +352,7 @@ impl Options {
             missed: None,
             ..self.faults
         };
-        self.keep_fails_percent = 0;
+        self.persist_failure_percent = 0;
         self.network.damage_per_100k = 0;
         self.is_within_tolerance = true;
     }
@@ -356,9 +360,10 @@ impl Options {
     /// Enables the epilogue in some of the runs with durable commits. These runs use frequent
     /// anti-entropy so that tombstones get collected.
     fn draw_epilogue(&mut self) {
-        let has_logs = self.backend == Backend::File && self.durability == Durability::Commit;
+        let has_durable_wal =
+            self.backend == Backend::File && self.durability == Durability::Commit;
         let is_drawn = stream(self.seed, "afterlife").u8(..6) == 0;
-        if !is_drawn || !has_logs || self.node_count < 3 || self.faults.wild_jump.is_some() {
+        if !is_drawn || !has_durable_wal || self.node_count < 3 || self.faults.wild_jump.is_some() {
             return;
         }
         self.has_epilogue = true;
@@ -370,24 +375,25 @@ impl Options {
     pub(super) fn needed(&self, level: Level) -> usize {
         let majority = self.replica_count / 2 + 1;
         // Some replicas may be missing while members join and leave.
-        let are_few = self.is_hasty || self.is_troubled_early || self.faults.change.is_some();
+        let may_lack_replicas =
+            self.has_early_clients || self.has_early_faults || self.faults.change.is_some();
         usize::from(match level {
             Level::One => 1,
             Level::Quorum | Level::Linearizable => majority,
             Level::Count(count) => count,
-            Level::All if are_few => majority,
+            Level::All if may_lack_replicas => majority,
             Level::All => self.replica_count,
         })
     }
 
     /// Makes half of the runs target rare interleavings: few keys with many writes, requests that
     /// are overtaken by later ones, and replicas that restart in between.
-    fn aim(&mut self) {
+    fn draw_targeting(&mut self) {
         let rng = &mut stream(self.seed, "aim");
         if rng.bool() {
             return;
         }
-        self.is_aimed = true;
+        self.is_targeted = true;
         self.node_count = [3, 3, 3, 4, 5][rng.usize(..5)];
         self.replica_count = if self.node_count == 5 && rng.bool() { 5 } else { 3 };
         self.layouts = draw_layouts(self.seed, self.node_count);
@@ -397,25 +403,25 @@ impl Options {
         self.network.delay_max =
             self.network.delay_min + Duration::from_micros([500, 3_000, 20_000][rng.usize(..3)]);
         self.value_bytes_max = 40;
-        self.change_percent = [8, 20, 65][rng.usize(..3)];
+        self.write_percent = [8, 20, 65][rng.usize(..3)];
         self.weak_percent = [0, 30, 60][rng.usize(..3)];
-        self.trouble = Duration::from_millis(rng.u64(2_000..6_000));
-        self.network.held_permille = [20, 100, 300][rng.usize(..3)];
-        self.network.held_max = Duration::from_millis([10, 40, 150, 600][rng.usize(..4)]);
-        self.network.pause_max = Duration::from_millis([5, 50][rng.usize(..2)]);
-        let mut every = |of_four: u8, max: u64| {
-            let every = Duration::from_millis(rng.u64(20..max));
-            (rng.u8(..4) < of_four).then_some(every)
+        self.fault_duration = Duration::from_millis(rng.u64(2_000..6_000));
+        self.network.delayed_permille = [20, 100, 300][rng.usize(..3)];
+        self.network.extra_delay_max = Duration::from_millis([10, 40, 150, 600][rng.usize(..4)]);
+        self.network.reconnect_delay_max = Duration::from_millis([5, 50][rng.usize(..2)]);
+        let mut interval = |quarters: u8, max: u64| {
+            let interval = Duration::from_millis(rng.u64(20..max));
+            (rng.u8(..4) < quarters).then_some(interval)
         };
         self.faults = Faults {
-            bounce: every(3, 800),
-            reset: every(2, 400),
-            half_open: every(1, 1_000),
-            partition: every(1, 2_000),
-            jump: every(1, 2_000),
-            flush: every(1, 2_000),
-            deaf: every(2, 2_000),
-            slow_disk: every(1, 2_000),
+            bounce: interval(3, 800),
+            reset: interval(2, 400),
+            half_open: interval(1, 1_000),
+            partition: interval(1, 2_000),
+            jump: interval(1, 2_000),
+            flush: interval(1, 2_000),
+            deaf: interval(2, 2_000),
+            slow_disk: interval(1, 2_000),
             ..Faults::default()
         };
         if self.faults.bounce.is_some() {
@@ -425,7 +431,7 @@ impl Options {
 
     /// Returns `true` if all clocks are accurate throughout the run.
     #[must_use]
-    pub fn has_true_clocks(&self) -> bool {
+    pub fn has_accurate_clocks(&self) -> bool {
         let Faults { jump, wild_jump, .. } = self.faults;
         self.clock_spread.is_zero() && self.drift_ppm == 0 && jump.is_none() && wild_jump.is_none()
     }
@@ -464,23 +470,23 @@ fn draw_network(rng: &mut Rng, delay_min: Duration) -> Network {
         delay_min,
         delay_max: delay_min + Duration::from_micros(rng.u64(100..20_000)),
         loss_permille: if rng.bool() { rng.u32(..100) } else { 0 },
-        twice_permille: if rng.bool() { rng.u32(..50) } else { 0 },
-        held_permille: 0,
-        held_max: Duration::ZERO,
-        pause_max: Duration::from_millis(500),
+        duplicate_permille: if rng.bool() { rng.u32(..50) } else { 0 },
+        delayed_permille: 0,
+        extra_delay_max: Duration::ZERO,
+        reconnect_delay_max: Duration::from_millis(500),
         damage_per_100k: if rng.u8(..4) == 0 { rng.u32(1..100) } else { 0 },
     }
 }
 
 /// Draws the fault intervals. Each kind of fault is enabled in at most half of the runs.
-fn draw_faults(rng: &mut Rng, backend: Backend, haste: u32) -> Faults {
+fn draw_faults(rng: &mut Rng, backend: Backend, speedup: u32) -> Faults {
     let is_calm = rng.u8(..20) == 0;
-    let mut draw = |of_eight: u8, seconds: u64| {
-        let is_on = rng.u8(..8) < of_eight && !is_calm;
-        let every = Duration::from_millis(rng.u64(seconds * 200..seconds * 2_000));
-        is_on.then_some(every / haste)
+    let mut draw = |eighths: u8, seconds: u64| {
+        let is_enabled = rng.u8(..8) < eighths && !is_calm;
+        let interval = Duration::from_millis(rng.u64(seconds * 200..seconds * 2_000));
+        is_enabled.then_some(interval / speedup)
     };
-    let disk = |every: Every| every.filter(|_| backend == Backend::File);
+    let disk = |interval: MeanInterval| interval.filter(|_| backend == Backend::File);
     let crash = draw(4, 12);
     Faults {
         // In-memory data would not survive frequent crashes.

@@ -43,7 +43,7 @@ pub(super) const OP_COUNT_MAX: usize = 4_096;
 pub(super) type Port = (usize, usize);
 
 /// The settings of a process.
-pub(super) struct Start {
+pub(super) struct Settings {
     pub(super) member: Member,
     pub(super) stores: Vec<Box<dyn Storage>>,
     /// The disk of each shard. Empty for the memory backend.
@@ -61,11 +61,11 @@ pub(super) struct Start {
 
 /// Numbers of items that a process holds, either currently or at their peak.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Held {
+pub(super) struct Usage {
     pub(super) ops: usize,
     pub(super) promises: usize,
     pub(super) parked: usize,
-    pub(super) answers: usize,
+    pub(super) held_replies: usize,
 }
 
 /// A message or command that could not be sent.
@@ -78,7 +78,7 @@ enum Unsent {
 /// A survey of all cores. The same request may start another survey while this one is in progress.
 struct Surveyed {
     via: ReplyTo,
-    left: usize,
+    pending: usize,
     survey: Survey,
 }
 
@@ -86,17 +86,17 @@ pub(super) struct Process {
     pub(super) member: Member,
     cores: Vec<Core>,
     /// The idle state of each core.
-    rests: Vec<IdleState>,
+    idle: Vec<IdleState>,
     shard_count: u16,
     inboxes: Inboxes,
     /// For each core, the peer shards whose connection is known to be broken.
     broken: Vec<BTreeSet<(MemberId, usize)>>,
     unsent: VecDeque<(usize, Unsent)>,
     /// Outgoing request frames, keyed by core, peer address, shard and peer.
-    asks: BTreeMap<(usize, SocketAddr, usize, MemberId), Frame>,
+    requests: BTreeMap<(usize, SocketAddr, usize, MemberId), Frame>,
     replies: BTreeMap<Route, Frame>,
     /// The connections on which requests have arrived, indexed by link ID.
-    ways: Vec<Route>,
+    routes: Vec<Route>,
     vias: BTreeMap<ReplyTo, usize>,
     via_count: u64,
     surveys: Vec<Surveyed>,
@@ -105,8 +105,8 @@ pub(super) struct Process {
     orders: BTreeSet<Tag>,
     order_count: u64,
     effects: Vec<Effect>,
-    for_member: VecDeque<MemberUpdate>,
-    pub(super) most: Held,
+    updates: VecDeque<MemberUpdate>,
+    pub(super) peak: Usage,
     /// Set once the node has left the cluster. A real server would exit at this point.
     pub(super) has_left: bool,
     /// Set if the stores were opened with their own token key, not yet the cluster's.
@@ -114,8 +114,8 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub(super) fn new(start: Start) -> Self {
-        let Start { member, stores, durability, core_count, config, .. } = start;
+    pub(super) fn new(start: Settings) -> Self {
+        let Settings { member, stores, durability, core_count, config, .. } = start;
         let shard_count = u16::try_from(stores.len()).expect("few shards");
         let mut stores = stores.into_iter();
         let core = |core: usize| {
@@ -137,19 +137,19 @@ impl Process {
         let rest = |core| {
             let shards = crate::driver::shards_of(core, shard_count, core_count);
             let disks = shards.iter().filter_map(|it| start.disks.get(usize::from(*it)).cloned());
-            IdleState { is_touched: true, due_at: None, disks: disks.collect() }
+            IdleState { is_dirty: true, due_at: None, disks: disks.collect() }
         };
         Self {
             member,
-            rests: (0..core_count).map(rest).collect(),
+            idle: (0..core_count).map(rest).collect(),
             cores: (0..core_count).map(core).collect(),
             shard_count,
             inboxes: Inboxes::new(core_count, start.mail, start.seed),
             broken: vec![BTreeSet::new(); core_count],
             unsent: VecDeque::new(),
-            asks: BTreeMap::new(),
+            requests: BTreeMap::new(),
             replies: BTreeMap::new(),
-            ways: Vec::new(),
+            routes: Vec::new(),
             vias: BTreeMap::new(),
             via_count: 0,
             surveys: Vec::new(),
@@ -157,8 +157,8 @@ impl Process {
             orders: BTreeSet::new(),
             order_count: 0,
             effects: Vec::new(),
-            for_member: VecDeque::new(),
-            most: Held::default(),
+            updates: VecDeque::new(),
+            peak: Usage::default(),
             has_left: false,
             is_joining: start.is_joining,
         }
@@ -190,7 +190,7 @@ impl Process {
     }
 
     /// Describes which members the node considers alive or suspect.
-    pub(super) fn seen(&self) -> String {
+    pub(super) fn describe_view(&self) -> String {
         let Some(state) = self.member.state() else { return "nobody".to_owned() };
         format!(
             "alive {:?}, suspected {:?}, {:?}",
@@ -200,9 +200,9 @@ impl Process {
 
     /// Returns the node's replica state, which is `Serving` only if all cores are serving.
     pub(super) fn replica_state(&self) -> ReplicaState {
-        let mut standings = self.cores.iter().map(Core::replica_state);
-        let odd = standings.find(|replica_state| *replica_state != ReplicaState::Serving);
-        odd.unwrap_or(ReplicaState::Serving)
+        let mut states = self.cores.iter().map(Core::replica_state);
+        let other = states.find(|replica_state| *replica_state != ReplicaState::Serving);
+        other.unwrap_or(ReplicaState::Serving)
     }
 
     pub(super) fn cluster_state(&self) -> Option<&ClusterState> {
@@ -230,7 +230,7 @@ impl Process {
 
     /// Returns the index and store of every shard.
     pub(super) fn stores_mut(&mut self) -> Vec<(u16, &mut dyn Storage)> {
-        self.rests.iter_mut().for_each(|rest| rest.is_touched = true);
+        self.idle.iter_mut().for_each(|rest| rest.is_dirty = true);
         self.cores.iter_mut().flat_map(Core::stores_mut).collect()
     }
 
@@ -274,7 +274,7 @@ impl Process {
     }
 
     /// Returns the number of stored tombstones and expired records.
-    pub(super) fn dead_count(&self) -> u64 {
+    pub(super) fn tombstone_count(&self) -> u64 {
         self.cores.iter().map(Core::tombstone_count).sum()
     }
 
@@ -283,22 +283,22 @@ impl Process {
         self.cores.iter().map(Core::forwarded_count).sum()
     }
 
-    pub(super) fn held_now(&self) -> Held {
-        let mut held = Held::default();
+    pub(super) fn current_usage(&self) -> Usage {
+        let mut usage = Usage::default();
         for core in &self.cores {
-            let (parked, answers) = core.held_counts();
-            held.ops += core.coordinator().op_count();
-            held.promises += core.promise_count();
-            held.parked += parked;
-            held.answers += answers;
+            let (parked, held_replies) = core.held_counts();
+            usage.ops += core.coordinator().op_count();
+            usage.promises += core.promise_count();
+            usage.parked += parked;
+            usage.held_replies += held_replies;
         }
-        held
+        usage
     }
 
     /// Starts a client's command on a core. Returns `false` if the core has no capacity for it.
     #[must_use]
-    pub(super) fn request(&mut self, core: usize, tag: u64, words: &[&[u8]], level: Level) -> bool {
-        self.core_mut(core).request(tag, words, level)
+    pub(super) fn request(&mut self, core: usize, tag: u64, args: &[&[u8]], level: Level) -> bool {
+        self.core_mut(core).request(tag, args, level)
     }
 
     /// Starts an API call.
@@ -350,14 +350,14 @@ impl Process {
                 MemberOutput::PeerRequest(to, request) => {
                     Effect::Request { to, bytes: request.encode() }
                 }
-                MemberOutput::Response(via, answer) => {
+                MemberOutput::Response(via, response) => {
                     let to = self.vias.remove(&via).expect("a request has one answer");
-                    Effect::Response { to, bytes: answer.encode() }
+                    Effect::Response { to, bytes: response.encode() }
                 }
                 MemberOutput::Survey(via) => {
                     let number = self.surveys.len();
                     let survey = Survey { is_empty: true, latest: 0 };
-                    self.surveys.push(Surveyed { via, left: self.cores.len(), survey });
+                    self.surveys.push(Surveyed { via, pending: self.cores.len(), survey });
                     self.post_to_all(now, &|| Item::Survey(number));
                     continue;
                 }
@@ -368,8 +368,8 @@ impl Process {
                 MemberOutput::Installed(topology) => Effect::Installed((*topology).clone()),
                 MemberOutput::Done(tag, _) if self.orders.remove(&tag) => continue,
                 MemberOutput::Done(tag, result) => {
-                    let asked = self.flushes.remove(&tag).expect("a flush ends once");
-                    Effect::Flushed { asked, result }
+                    let version = self.flushes.remove(&tag).expect("a flush ends once");
+                    Effect::Flushed { version, result }
                 }
                 MemberOutput::Rejected(_, Refusal::Outdated) => Effect::Outdated,
                 MemberOutput::Left => {
@@ -401,31 +401,31 @@ impl Process {
     }
 
     /// Handles a frame from the coordinator of another node.
-    pub(super) fn on_asked(
+    pub(super) fn on_requests(
         &mut self,
         now: Now,
-        way: Route,
+        route: Route,
         remote: (MemberId, WallTime),
         frame: &Frame,
     ) {
-        let link = self.ways.iter().position(|it| *it == way).unwrap_or_else(|| {
-            self.ways.push(way);
-            self.ways.len() - 1
+        let link = self.routes.iter().position(|it| *it == route).unwrap_or_else(|| {
+            self.routes.push(route);
+            self.routes.len() - 1
         });
         let link = u32::try_from(link).expect("few");
-        let shard = u16::try_from(way.shard).expect("few");
+        let shard = u16::try_from(route.shard).expect("few");
         if shard >= self.shard_count {
             return;
         }
         let core = core_of_shard(shard, self.shard_count, self.cores.len());
         self.take_frame(now, core, link, remote, &frame.messages);
-        let taken = self.core_mut(core).on_commands(now, link, &frame.commands);
-        taken.expect("delivered messages are intact");
+        let result = self.core_mut(core).on_commands(now, link, &frame.commands);
+        result.expect("delivered messages are intact");
         self.drain_core(core);
     }
 
     /// Handles a frame of replies for a core of this node.
-    pub(super) fn on_replied(
+    pub(super) fn on_replies(
         &mut self,
         now: Now,
         core: usize,
@@ -433,9 +433,9 @@ impl Process {
         frame: &Frame,
     ) {
         self.take_frame(now, core, 0, remote, &frame.messages);
-        let Some(node) = self.number_of(core, remote.0) else { return };
-        let taken = self.core_mut(core).on_command_replies(now, node, &frame.commands);
-        taken.expect("delivered messages are intact");
+        let Some(node) = self.node_id_of(core, remote.0) else { return };
+        let result = self.core_mut(core).on_command_replies(now, node, &frame.commands);
+        result.expect("delivered messages are intact");
         self.drain_core(core);
     }
 
@@ -448,23 +448,23 @@ impl Process {
         body: &[u8],
     ) {
         // As on a real link, frames from non-members are ignored.
-        let Some(node) = self.number_of(core, from) else { return };
+        let Some(node) = self.node_id_of(core, from) else { return };
         // Align the body as the real frame reader does.
         let mut aligned: AlignedVec = AlignedVec::with_capacity(body.len());
         aligned.extend_from_slice(body);
-        let taken = self.core_mut(core).on_messages(now, (node, link, wall), &aligned);
-        taken.expect("delivered messages are intact");
+        let result = self.core_mut(core).on_messages(now, (node, link, wall), &aligned);
+        result.expect("delivered messages are intact");
         self.drain_core(core);
     }
 
     /// Returns a member's node ID according to a core's topology.
-    fn number_of(&self, core: usize, id: MemberId) -> Option<NodeId> {
+    fn node_id_of(&self, core: usize, id: MemberId) -> Option<NodeId> {
         let topology = &self.cores[core].state()?.topology;
         topology.member(id).map(|member| member.node())
     }
 
     /// Returns the member ID of a node to which a core is sending.
-    fn identity_of(&self, core: usize, node: NodeId) -> MemberId {
+    fn member_id_of(&self, core: usize, node: NodeId) -> MemberId {
         let state = self.cores[core].state().expect("a sending core has a topology");
         state.topology.by_node(node).expect("the receiver is a member").id()
     }
@@ -487,7 +487,7 @@ impl Process {
             self.broken[core].remove(&(peer, shard));
         } else {
             self.broken[core].insert((peer, shard));
-            if let Some(node) = self.number_of(core, peer) {
+            if let Some(node) = self.node_id_of(core, peer) {
                 self.core_mut(core).on_lost(now, node);
                 self.drain_core(core);
             }
@@ -496,7 +496,7 @@ impl Process {
     }
 
     fn report_failing_links(&mut self, now: Now, core: usize) {
-        let failing = self.broken[core].iter().filter_map(|(peer, _)| self.number_of(core, *peer));
+        let failing = self.broken[core].iter().filter_map(|(peer, _)| self.node_id_of(core, *peer));
         let failing = failing.collect();
         self.core_mut(core).on_links(now, failing);
         self.drain_core(core);
@@ -510,30 +510,30 @@ impl Process {
             self.on_member(now, member::Input::Timeout);
         }
         loop {
-            let mut has_done = false;
+            let mut has_worked = false;
             while let Some((core, item)) = self.inboxes.take(now.at) {
-                has_done = true;
+                has_worked = true;
                 self.on_item(now, core, item);
             }
             for core in 0..self.cores.len() {
                 self.run_core_iteration(now, core);
             }
             while let Some((core, unsent)) = self.unsent.pop_front() {
-                has_done = true;
+                has_worked = true;
                 match unsent {
                     Unsent::To(node) => self.core_mut(core).on_lost(now, node),
                     Unsent::Command(id) => self.core_mut(core).on_unsent(now, id),
                 }
                 self.drain_core(core);
             }
-            while let Some(update) = self.for_member.pop_front() {
+            while let Some(update) = self.updates.pop_front() {
                 self.inboxes.post(now.at, (0, 0), Item::MemberUpdate(update));
             }
-            if !has_done {
+            if !has_worked {
                 break;
             }
         }
-        let asks = std::mem::take(&mut self.asks).into_iter();
+        let requests = std::mem::take(&mut self.requests).into_iter();
         let ask = |((core, address, shard, to), frame)| Effect::PeerRequest {
             core,
             to,
@@ -541,10 +541,10 @@ impl Process {
             shard,
             frame,
         };
-        self.effects.extend(asks.map(ask));
+        self.effects.extend(requests.map(ask));
         let replies = std::mem::take(&mut self.replies).into_iter();
-        self.effects.extend(replies.map(|(way, frame)| Effect::Reply { way, frame }));
-        self.note_most();
+        self.effects.extend(replies.map(|(route, frame)| Effect::Reply { route, frame }));
+        self.update_peak();
         std::mem::take(&mut self.effects)
     }
 
@@ -569,11 +569,11 @@ impl Process {
             }
             Item::Survey(number) => {
                 let own = self.core_mut(core).survey();
-                let Surveyed { via, left, survey } = &mut self.surveys[number];
-                *left -= 1;
+                let Surveyed { via, pending, survey } = &mut self.surveys[number];
+                *pending -= 1;
                 survey.is_empty &= own.is_empty;
                 survey.latest = survey.latest.max(own.latest);
-                if *left == 0 {
+                if *pending == 0 {
                     let surveyed = Item::Surveyed(*via, *survey);
                     self.inboxes.post(now.at, (core, 0), surveyed);
                 }
@@ -599,21 +599,21 @@ impl Process {
     /// Runs one event loop iteration of a core, unless the core is idle. Most events concern only
     /// one core of one node.
     fn run_core_iteration(&mut self, now: Now, core: usize) {
-        if !self.rests[core].is_over(now.at) {
+        if !self.idle[core].has_work(now.at) {
             return self.cores[core].set_now(now);
         }
         self.cores[core].run_iteration(now);
         self.drain_core(core);
         let inboxes = &mut self.inboxes;
-        let is_held_up =
+        let is_blocked =
             self.cores[core].post(|to, mail| inboxes.try_post(now.at, (core, to), mail));
-        let rest = &mut self.rests[core];
-        (rest.is_touched, rest.due_at) = (is_held_up, self.cores[core].poll_timeout());
+        let rest = &mut self.idle[core];
+        (rest.is_dirty, rest.due_at) = (is_blocked, self.cores[core].poll_timeout());
     }
 
     /// Returns a core for modification and marks it as having work.
     fn core_mut(&mut self, core: usize) -> &mut Core {
-        self.rests[core].is_touched = true;
+        self.idle[core].is_dirty = true;
         &mut self.cores[core]
     }
 
@@ -623,7 +623,7 @@ impl Process {
             match effect {
                 CoreEffect::PeerRequest { to: Peer { node, address, shard }, ask, mutation } => {
                     let shard = usize::from(shard);
-                    let peer = self.identity_of(core, node);
+                    let peer = self.member_id_of(core, node);
                     if self.broken[core].contains(&(peer, shard)) {
                         let unsent = (core, Unsent::To(node));
                         if !self.unsent.contains(&unsent) {
@@ -631,17 +631,17 @@ impl Process {
                         }
                         continue;
                     }
-                    let frame = self.asks.entry((core, address, shard, peer)).or_default();
+                    let frame = self.requests.entry((core, address, shard, peer)).or_default();
                     message::push_request(ask, &mutation, &mut frame.messages);
                 }
                 CoreEffect::Command { to: Peer { node, address, shard }, id, entry } => {
                     let shard = usize::from(shard);
-                    let peer = self.identity_of(core, node);
+                    let peer = self.member_id_of(core, node);
                     if self.broken[core].contains(&(peer, shard)) {
                         self.unsent.push_back((core, Unsent::Command(id)));
                         continue;
                     }
-                    let frame = self.asks.entry((core, address, shard, peer)).or_default();
+                    let frame = self.requests.entry((core, address, shard, peer)).or_default();
                     frame.commands.extend_from_slice(&entry);
                 }
                 CoreEffect::Response { link, reply, record } => {
@@ -651,15 +651,13 @@ impl Process {
                 CoreEffect::CommandReply { link, entry } => {
                     self.reply_frame(link).commands.extend_from_slice(&entry);
                 }
-                CoreEffect::CaughtUp => self.for_member.push_back(MemberUpdate::CaughtUp { core }),
-                CoreEffect::Filled(filled) => {
-                    self.for_member.push_back(MemberUpdate::Filled(filled))
-                }
+                CoreEffect::CaughtUp => self.updates.push_back(MemberUpdate::CaughtUp { core }),
+                CoreEffect::Filled(filled) => self.updates.push_back(MemberUpdate::Filled(filled)),
                 CoreEffect::DataLossSuspected(store) => {
                     self.effects.push(Effect::DataLossSuspected(store));
                 }
                 CoreEffect::Settled(settled) => {
-                    self.for_member.push_back(MemberUpdate::Settled { core, settled });
+                    self.updates.push_back(MemberUpdate::Settled { core, settled });
                 }
                 CoreEffect::Replied { tag, reply } => self.end(core, tag, End::Replied(reply)),
                 CoreEffect::Called { tag, result } => self.end(core, tag, End::Called(result)),
@@ -669,26 +667,26 @@ impl Process {
 
     fn end(&mut self, core: usize, tag: u64, end: End) {
         let epoch = self.cores[core].coordinator().view().map_or(0, |view| view.topology.epoch);
-        self.effects.push(Effect::Ended { tag, end, epoch });
+        self.effects.push(Effect::Completed { tag, end, epoch });
     }
 
     fn reply_frame(&mut self, link: u32) -> &mut Frame {
-        self.replies.entry(self.ways[link as usize]).or_default()
+        self.replies.entry(self.routes[link as usize]).or_default()
     }
 
-    fn note_most(&mut self) {
-        let held = self.held_now();
-        self.most = Held {
-            ops: self.most.ops.max(held.ops),
-            promises: self.most.promises.max(held.promises),
-            parked: self.most.parked.max(held.parked),
-            answers: self.most.answers.max(held.answers),
+    fn update_peak(&mut self) {
+        let usage = self.current_usage();
+        self.peak = Usage {
+            ops: self.peak.ops.max(usage.ops),
+            promises: self.peak.promises.max(usage.promises),
+            parked: self.peak.parked.max(usage.parked),
+            held_replies: self.peak.held_replies.max(usage.held_replies),
         };
     }
 
     /// Returns when work is next due if no event arrives first. Disk work is not included.
     pub(super) fn due_at(&self) -> Option<Instant> {
-        let cores = self.rests.iter().filter_map(|rest| rest.due_at);
+        let cores = self.idle.iter().filter_map(|rest| rest.due_at);
         let others = [self.member.poll_timeout(), self.inboxes.due_at()];
         cores.chain(others.into_iter().flatten()).min()
     }

@@ -10,30 +10,30 @@ pub struct Report {
 }
 
 impl Report {
-    pub(super) fn count(&mut self, what: &str) {
-        self.add(what, 1);
+    pub(super) fn count(&mut self, counter: &str) {
+        self.add(counter, 1);
     }
 
     /// Adds `amount` to a counter.
-    pub(super) fn add(&mut self, what: &str, amount: u64) {
-        match self.counts.get_mut(what) {
+    pub(super) fn add(&mut self, counter: &str, amount: u64) {
+        match self.counts.get_mut(counter) {
             Some(count) => *count += amount,
             None => {
-                self.counts.insert(what.to_owned(), amount);
+                self.counts.insert(counter.to_owned(), amount);
             }
         }
     }
 
     /// Sets a counter to the maximum of its value and `amount`.
-    pub(super) fn raise(&mut self, what: &str, amount: u64) {
-        let count = self.counts.entry(what.to_owned()).or_default();
+    pub(super) fn raise(&mut self, counter: &str, amount: u64) {
+        let count = self.counts.entry(counter.to_owned()).or_default();
         *count = amount.max(*count);
     }
 
     /// Returns the value of a counter.
     #[must_use]
-    pub fn get(&self, what: &str) -> u64 {
-        self.counts.get(what).copied().unwrap_or(0)
+    pub fn get(&self, counter: &str) -> u64 {
+        self.counts.get(counter).copied().unwrap_or(0)
     }
 
     /// Returns the sum of all counters whose names start with `prefix`.

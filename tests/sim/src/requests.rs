@@ -9,81 +9,82 @@ use gridkv_core::commands::table::command_of;
 use gridkv_core::transaction::Transaction;
 
 use crate::clients::key_of;
-use crate::history::{Ending, Kind, Operation};
+use crate::history::{Kind, OpOutcome, Operation};
 use crate::world::World;
 
 /// Maximum number of retries of one operation.
-const REPEAT_COUNT_MAX: u8 = 3;
+const RETRY_COUNT_MAX: u8 = 3;
 
 impl World {
     /// Returns `true` if the operation at this index carries an idempotency ID. A stored reply is
     /// removed together with its value and expires by the clock, so runs with flushes, large clock
     /// jumps or excessive data loss use no IDs.
-    fn is_once(&self, index: usize, operation: &Operation) -> bool {
+    fn is_idempotent(&self, index: usize, operation: &Operation) -> bool {
         let options = &self.options;
-        let keeps_answers = options.is_within_tolerance
-            && !options.is_upgraded
+        let keeps_replies = options.is_within_tolerance
+            && !options.has_upgrades
             && options.faults.flush.is_none()
             && options.faults.wild_jump.is_none();
-        keeps_answers && operation.kind == Kind::Increment && !index.is_multiple_of(3)
+        keeps_replies && operation.kind == Kind::Increment && !index.is_multiple_of(3)
     }
 
     /// Returns the command arguments for a read-modify-write. Some commands are wrapped in a script
     /// or in `MULTI`/`EXEC`, which must not change the result.
-    pub(super) fn request_of(&self, index: usize, operation: &Operation) -> Vec<Vec<u8>> {
+    pub(super) fn command_args(&self, index: usize, operation: &Operation) -> Vec<Vec<u8>> {
         let key = key_of(operation.key);
-        let plain = operation.words(&key);
-        let words: Vec<&[u8]> = plain.iter().map(Vec::as_slice).collect();
+        let plain = operation.args(&key);
+        let args: Vec<&[u8]> = plain.iter().map(Vec::as_slice).collect();
         let command = |name| command_of(name, || None).expect("a known command");
         let id = operation.client.to_le_bytes();
-        let once = self.is_once(index, operation).then_some((&id[..], index as u64));
+        let request_id = self.is_idempotent(index, operation).then_some((&id[..], index as u64));
         let transaction = match index % 8 {
-            0 if once.is_none() => {
+            0 if request_id.is_none() => {
                 let mut multi = Transaction::of_multi();
-                multi.push(command(words[0]), command(words[0]), &words);
+                multi.push(command(args[0]), command(args[0]), &args);
                 multi
             }
             1 => {
                 let eval: [&[u8]; 4] = [b"EVAL", b"return redis.call(unpack(ARGV))", b"1", &key];
-                Transaction::of(command(b"EVAL"), &[&eval, &words[..]].concat())
+                Transaction::of(command(b"EVAL"), &[&eval, &args[..]].concat())
             }
-            _ if once.is_some() => Transaction::of(command(words[0]), &words),
+            _ if request_id.is_some() => Transaction::of(command(args[0]), &args),
             _ => return plain,
         };
-        words_of(&transaction, &key, &User::first(None), once)
+        words_of(&transaction, &key, &User::first(None), request_id)
     }
 
     /// Retries a completed operation through the next node if its outcome is unknown or its reply
     /// is treated as lost. Returns `true` if the operation is in flight again.
-    pub(super) fn repeat(&mut self, index: usize) -> bool {
-        let operation = &self.ledger.operations[index];
-        let count = self.ledger.repeats.get(&index).copied().unwrap_or(0);
-        let is_in_doubt = match operation.ending {
-            Ending::Acknowledged(_) => count == 0 && index.is_multiple_of(5),
-            Ending::NotApplied => count > 0,
+    pub(super) fn retry(&mut self, index: usize) -> bool {
+        let operation = &self.history.operations[index];
+        let count = self.history.retries.get(&index).copied().unwrap_or(0);
+        let is_in_doubt = match operation.outcome {
+            OpOutcome::Acknowledged(_) => count == 0 && index.is_multiple_of(5),
+            OpOutcome::NotApplied => count > 0,
             _ => true,
         };
-        if !is_in_doubt || !self.is_once(index, operation) {
+        if !is_in_doubt || !self.is_idempotent(index, operation) {
             return false;
         }
-        let (words, level) = (self.request_of(index, operation), operation.level);
-        let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+        let (args, level) = (self.command_args(index, operation), operation.level);
+        let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let node = (operation.node + 1) % self.options.node_count;
-        let may = self.clients.is_on && count < REPEAT_COUNT_MAX && !self.nodes[node].is_paused;
-        let process = self.nodes[node].process.as_mut().filter(|_| may);
-        let is_begun = process.is_some_and(|it| it.request(0, index as u64, &words, level));
-        let operation = &mut self.ledger.operations[index];
-        if is_begun {
-            (operation.node, operation.ending) = (node, Ending::None);
+        let may_retry =
+            self.clients.is_on && count < RETRY_COUNT_MAX && !self.nodes[node].is_paused;
+        let process = self.nodes[node].process.as_mut().filter(|_| may_retry);
+        let is_started = process.is_some_and(|it| it.request(0, index as u64, &args, level));
+        let operation = &mut self.history.operations[index];
+        if is_started {
+            (operation.node, operation.outcome) = (node, OpOutcome::None);
             (operation.completed, operation.before) = (None, None);
-            self.ledger.repeats.insert(index, count + 1);
-            self.ledger.pending.insert(index);
+            self.history.retries.insert(index, count + 1);
+            self.history.pending.insert(index);
             self.report.count("operations: repeated with their id");
             self.run_iteration(node);
-        } else if operation.ending == Ending::NotApplied {
+        } else if operation.outcome == OpOutcome::NotApplied {
             // "Not applied" refers only to the last attempt. An earlier one may have been applied.
-            operation.ending = Ending::Unknown;
+            operation.outcome = OpOutcome::Unknown;
         }
-        is_begun
+        is_started
     }
 }

@@ -6,7 +6,7 @@ use gridkv_storage::disk::SimulatedDisk;
 /// The conditions under which an idle core has work again.
 pub(super) struct IdleState {
     /// Set if the core has been modified since its last event loop iteration.
-    pub(super) is_touched: bool,
+    pub(super) is_dirty: bool,
     /// The core's next deadline, if nothing changes before then.
     pub(super) due_at: Option<Instant>,
     /// The disks of the core's shards. Empty for the memory backend.
@@ -15,8 +15,8 @@ pub(super) struct IdleState {
 
 impl IdleState {
     /// Returns `true` if the core has work.
-    pub(super) fn is_over(&self, now: Instant) -> bool {
+    pub(super) fn has_work(&self, now: Instant) -> bool {
         let is_due = self.due_at.is_some_and(|at| at <= now);
-        self.is_touched || is_due || !self.disks.iter().all(SimulatedDisk::is_quiet)
+        self.is_dirty || is_due || !self.disks.iter().all(SimulatedDisk::is_quiet)
     }
 }

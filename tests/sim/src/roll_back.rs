@@ -13,9 +13,9 @@ use gridkv_cluster::{Instant, Version};
 use gridkv_storage::disk::{Faults, Image, SimulatedDisk};
 
 use super::event::Event;
+use super::injector::Heal;
 use super::process::Process;
 use super::stream::seed_of;
-use super::trouble::Heal;
 use super::world::World;
 
 /// Time allowed for the node and its peers to detect the rollback.
@@ -30,12 +30,12 @@ pub(super) struct Copy {
     store: u64,
     /// The run number of each node when the copy was taken.
     runs: Vec<u64>,
-    kept: Option<Vec<u8>>,
+    durable_state: Option<Vec<u8>>,
     images: Vec<Image>,
     /// The latest version of each shard at that time.
     latest: BTreeMap<u16, Version>,
     /// Deadline after which the rollback is abandoned.
-    until: Instant,
+    deadline: Instant,
 }
 
 impl World {
@@ -51,17 +51,17 @@ impl World {
             node,
             store: it.store,
             runs: self.nodes.iter().map(|it| it.run).collect(),
-            kept: it.kept.clone(),
+            durable_state: it.durable_state.clone(),
             images: it.disks.iter().map(SimulatedDisk::snapshot_image).collect(),
             latest: process.latest(),
-            until: self.now + Duration::from_secs(8),
+            deadline: self.now + Duration::from_secs(8),
         })
     }
 
     /// Copies a node's disks and schedules a rollback to that copy.
     pub(super) fn copy_disks(&mut self, node: usize) -> bool {
         let Some(copy) = self.copy_of(node) else { return false };
-        let time = self.trouble.up_to(4_000);
+        let time = self.injector.up_to(4_000);
         self.after(time, Event::Heal(Heal::RollBack(copy)));
         true
     }
@@ -69,24 +69,24 @@ impl World {
     /// Rolls a node back, provided that its peers can detect the rollback by now.
     pub(super) fn roll_back(&mut self, copy: Copy) {
         let node = copy.node;
-        let is_same = self.nodes[node].store == copy.store
+        let is_unchanged = self.nodes[node].store == copy.store
             && self.nodes.iter().map(|it| it.run).eq(copy.runs.iter().copied())
-            && self.nodes.iter().all(|it| it.process.is_some() && !it.is_doomed);
-        if !self.trouble.is_on() || !is_same || self.now >= copy.until {
+            && self.nodes.iter().all(|it| it.process.is_some() && !it.has_failed_wal);
+        if !self.injector.is_on() || !is_unchanged || self.now >= copy.deadline {
             return;
         }
-        if !self.may_lose(node)
+        if !self.may_lose_data(node)
             || self.loss_tracker.open().count() > 0
-            || !self.is_remembered(&copy)
+            || !self.is_detectable(&copy)
         {
             return self.after(CHECK_INTERVAL, Event::Heal(Heal::RollBack(copy)));
         }
-        self.trouble.rest_until(self.now + DETECTION_TIME);
-        self.set_back(copy);
+        self.injector.suspend_until(self.now + DETECTION_TIME);
+        self.restore_disks(copy);
     }
 
     /// Restarts a node with an older copy of its disks.
-    pub(super) fn set_back(&mut self, copy: Copy) {
+    pub(super) fn restore_disks(&mut self, copy: Copy) {
         let node = copy.node;
         self.report.count("nodes set back");
         self.stop(node, false);
@@ -96,15 +96,15 @@ impl World {
             SimulatedDisk::from_image(seed, Faults::NONE, image)
         };
         it.disks = copy.images.iter().enumerate().map(disk).collect();
-        it.kept = copy.kept;
+        it.durable_state = copy.durable_state;
         it.is_rolled_back = true;
         self.loss_tracker.lose(self.now, node, it.own);
-        self.start_later(node, 60);
+        self.schedule_start(node, 60);
     }
 
     /// Returns `true` if some shards were written since the copy, and other nodes know about each
     /// of them.
-    fn is_remembered(&self, copy: &Copy) -> bool {
+    fn is_detectable(&self, copy: &Copy) -> bool {
         let Some(process) = &self.nodes[copy.node].process else { return false };
         let Some(own) = process.own() else { return false };
         let others = self.running().filter(|(node, _)| *node != copy.node);

@@ -18,19 +18,22 @@ impl World {
     /// its next start detects the corruption, and anti-entropy must repair it.
     pub(super) fn rot(&mut self) {
         let mut rng = stream(self.options.seed, "rot");
-        let node = self.rotten().unwrap_or_else(|| rng.usize(..self.nodes.len()));
+        let node = self.corrupted_node().unwrap_or_else(|| rng.usize(..self.nodes.len()));
         let it = &self.nodes[node];
-        if rng.u8(..3) == 0 && !it.disks.is_empty() && self.has_other_replicas() && !self.is_wild()
+        if rng.u8(..3) == 0
+            && !it.disks.is_empty()
+            && self.has_other_replicas()
+            && !self.has_wild_jumps()
         {
-            if self.may_lose(node) && rng.bool() {
+            if self.may_lose_data(node) && rng.bool() {
                 self.stop(node, false);
-                self.rot_at_rest(node, &mut rng);
+                self.corrupt_at_rest(node, &mut rng);
                 self.start(node);
                 self.heal();
             } else {
-                self.rot_records(node, "records that rot", &mut rng);
+                self.corrupt_records(node, "records that rot", &mut rng);
             }
-        } else if !it.is_rotten {
+        } else if !it.is_corrupted {
             return;
         }
         // Wait for the rest of the current scrub round and for the next one.
@@ -39,49 +42,49 @@ impl World {
 
     /// Returns `true` if corruption hit records that have no other replica, so that reads of them
     /// fail permanently (seed 0x4db50).
-    pub(super) fn is_only_copy_damaged(&self) -> bool {
-        self.options.replica_count == 1 && self.rotten().is_some()
+    pub(super) fn is_only_replica_damaged(&self) -> bool {
+        self.options.replica_count == 1 && self.corrupted_node().is_some()
     }
 
-    fn rotten(&self) -> Option<usize> {
-        self.nodes.iter().position(|node| node.is_rotten)
+    fn corrupted_node(&self) -> Option<usize> {
+        self.nodes.iter().position(|node| node.is_corrupted)
     }
 
     /// In some runs, corrupts a stopped node's files instead of erasing them. Returns `true` if it
     /// did.
-    pub(super) fn loses_only_records(&mut self, node: usize) -> bool {
+    pub(super) fn corrupt_instead_of_erase(&mut self, node: usize) -> bool {
         let number = (node as u64) << 32 | self.nodes[node].run;
         let mut rng = fastrand::Rng::with_seed(seed_of(self.options.seed, "rot at rest", number));
-        let is_alone = self.rotten().is_none_or(|it| it == node);
+        let is_only_victim = self.corrupted_node().is_none_or(|it| it == node);
         let has_disks = !self.nodes[node].disks.is_empty();
-        let is_spared = is_alone && has_disks && !self.is_wild() && rng.bool();
-        if is_spared {
-            self.rot_at_rest(node, &mut rng);
+        let should_corrupt = is_only_victim && has_disks && !self.has_wild_jumps() && rng.bool();
+        if should_corrupt {
+            self.corrupt_at_rest(node, &mut rng);
         }
-        is_spared
+        should_corrupt
     }
 
-    fn rot_at_rest(&mut self, node: usize, rng: &mut fastrand::Rng) {
-        self.rot_records(node, "records that rot at rest", rng);
+    fn corrupt_at_rest(&mut self, node: usize, rng: &mut fastrand::Rng) {
+        self.corrupt_records(node, "records that rot at rest", rng);
         let it = &mut self.nodes[node];
-        it.is_rotten = true;
+        it.is_corrupted = true;
         self.loss_tracker.lose(self.now, node, it.own);
     }
 
     /// Corrupts the latest records of some keys.
-    fn rot_records(&mut self, node: usize, what: &'static str, rng: &mut fastrand::Rng) {
+    fn corrupt_records(&mut self, node: usize, counter: &'static str, rng: &mut fastrand::Rng) {
         for _ in 0..rng.usize(1..=KEYS_MAX) {
             let key = key_of(rng.usize(..self.options.key_count));
             let disks = &self.nodes[node].disks;
-            let count = disks.iter().map(|disk| rot_record(disk, &key)).sum();
-            self.report.add(what, count);
+            let count = disks.iter().map(|disk| corrupt_record(disk, &key)).sum();
+            self.report.add(counter, count);
         }
     }
 
     /// Returns `true` if clocks may be far ahead. If a majority has accepted a version from such a
     /// clock, a replica that loses it cannot recover it, and does not count towards quorums, until
     /// the other clocks reach it (seed 0x47ea16).
-    fn is_wild(&self) -> bool {
+    fn has_wild_jumps(&self) -> bool {
         self.options.faults.wild_jump.is_some()
     }
 
@@ -93,7 +96,7 @@ impl World {
 }
 
 /// Flips a bit in the last record of a key in each file. Returns the number of records found.
-fn rot_record(disk: &SimulatedDisk, key: &[u8]) -> u64 {
+fn corrupt_record(disk: &SimulatedDisk, key: &[u8]) -> u64 {
     let mut count = 0;
     for file in (0..FILES_MAX).map(FileId) {
         let bytes = disk.bytes(file).unwrap_or_default();

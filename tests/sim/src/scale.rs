@@ -14,10 +14,10 @@ use super::options::{Backend, Faults, Layout, Options};
 use super::world::World;
 
 /// Time limit of each step.
-const LIMIT: Duration = Duration::from_secs(600);
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Duration of the idle step.
-pub const REST: Duration = Duration::from_secs(10);
+pub const IDLE_TIME: Duration = Duration::from_secs(10);
 
 /// Ring positions per node. This is the default weight.
 const WEIGHT: u16 = 128;
@@ -35,7 +35,7 @@ pub struct Cost {
     pub epoch_count: u64,
 }
 
-/// Measures the cost of starting all nodes, of idling for [`REST`], of one join, and of one
+/// Measures the cost of starting all nodes, of idling for [`IDLE_TIME`], of one join, and of one
 /// departure.
 ///
 /// # Panics
@@ -52,20 +52,22 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
         faults: Faults::default(),
         clock_spread: Duration::ZERO,
         drift_ppm: 0,
-        has_moves: false,
+        has_address_changes: false,
         has_read_leases: false,
         weight: WEIGHT,
         monotonic_ppm: 0,
-        keep_fails_percent: 0,
-        keep_slow_percent: 0,
+        persist_failure_percent: 0,
+        persist_slow_percent: 0,
         repair_interval: Duration::from_secs(600),
         section_slots: 256,
         ..drawn
     };
     let mut world = World::new(options, None);
-    let topology = settled(&world, count);
-    let kept = consensus::durable_state_of(&topology);
-    world.nodes[..count].iter_mut().for_each(|node| node.kept = Some(kept.clone()));
+    let topology = balanced_topology(&world, count);
+    let durable_state = consensus::durable_state_of(&topology);
+    world.nodes[..count]
+        .iter_mut()
+        .for_each(|node| node.durable_state = Some(durable_state.clone()));
     world.assume_committed(topology);
     let starts = step(&mut world, count, |world| {
         for node in 0..count {
@@ -73,7 +75,7 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
             world.after(delay, Event::Start(node));
         }
     });
-    let rests = step(&mut world, count, |world| world.run_for(REST));
+    let idle = step(&mut world, count, |world| world.run_for(IDLE_TIME));
     let joins = step(&mut world, count + 1, |world| world.start(count));
     let leaves = step(&mut world, count, |world| {
         let (now, id) = (world.node_now(0), world.nodes[count / 2].id(count / 2));
@@ -81,23 +83,23 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
         process.order(now, Change::Leave(id.0, false), false);
         world.run_iteration(0);
     });
-    [starts, rests, joins, leaves]
+    [starts, idle, joins, leaves]
 }
 
 /// Returns a fully balanced topology of the first `count` nodes.
-fn settled(world: &World, count: usize) -> Topology {
+fn balanced_topology(world: &World, count: usize) -> Topology {
     let member = |node: usize| {
         let it = &world.nodes[node];
         Member { weight: it.weight, ..member_of(node, (it.id(node), it.address), it.store, 1) }
     };
     let mut topology = Topology::first(7, super::TOKEN_SECRET, 3, member(0));
-    let mut make = |change: Change| {
+    let mut apply = |change: Change| {
         if let Ok(Some(next)) = topology.after(&change) {
             topology = next;
         }
         topology.clone()
     };
-    let mut latest = (1..count).map(|node| make(Change::Join(member(node)))).last();
+    let mut latest = (1..count).map(|node| apply(Change::Join(member(node)))).last();
     while let Some(moving) = latest.take().filter(|it| it.moving_count() > 0) {
         let mut first = 0;
         let mut filled = Vec::new();
@@ -107,18 +109,18 @@ fn settled(world: &World, count: usize) -> Topology {
             let next = run.next.iter().filter_map(|node| moving.by_node(NodeId(*node)));
             filled.extend(next.map(|member| (member.id, range)));
         }
-        latest = Some(make(Change::Fill(filled)));
+        latest = Some(apply(Change::Fill(filled)));
     }
     topology
 }
 
-/// Runs `begin`, and waits until there are `count` members.
-fn step(world: &mut World, count: usize, begin: impl FnOnce(&mut World)) -> Cost {
+/// Runs `trigger`, and waits until there are `count` members.
+fn step(world: &mut World, count: usize, trigger: impl FnOnce(&mut World)) -> Cost {
     let epoch = |world: &World| world.epochs().into_values().max().unwrap_or(0);
     let kinds = ["datagrams", "control messages", "frames", "bytes sent"];
     let sent = |world: &World| kinds.map(|it| world.report.sum(it));
     let (started, before, first) = (world.now, sent(world), epoch(world));
-    begin(world);
+    trigger(world);
     let is_done = |world: &World| {
         let newest = epoch(world);
         let is_running = world.running().count() >= count;
@@ -130,7 +132,7 @@ fn step(world: &mut World, count: usize, begin: impl FnOnce(&mut World)) -> Cost
                     })
             })
     };
-    assert!(world.run_until(LIMIT, is_done), "the step timed out: {:?}", world.epochs());
+    assert!(world.run_until(STEP_TIMEOUT, is_done), "the step timed out: {:?}", world.epochs());
     let after = sent(world);
     let difference = |at: usize| (after[at] - before[at]) / count as u64;
     Cost {
@@ -148,8 +150,8 @@ mod tests {
 
     #[test]
     fn only_membership_changes_advance_the_epoch() {
-        let [_, rests, joins, leaves] = measure(1, 4);
-        assert!(rests.message_count > 0 && rests.epoch_count == 0, "{rests:?}");
+        let [_, idle, joins, leaves] = measure(1, 4);
+        assert!(idle.message_count > 0 && idle.epoch_count == 0, "{idle:?}");
         assert!(joins.epoch_count > 1 && leaves.epoch_count > 1, "{joins:?} {leaves:?}");
     }
 }

@@ -21,9 +21,9 @@ use super::world::World;
 /// A scan from the first token to the last.
 #[derive(Debug)]
 pub(super) struct Scan {
-    pub(super) begun: Instant,
-    pub(super) ended: Instant,
-    pub(super) shown: Vec<Candidate>,
+    pub(super) started_at: Instant,
+    pub(super) completed_at: Instant,
+    pub(super) returned: Vec<Candidate>,
 }
 
 /// The state of the scanning client.
@@ -53,21 +53,26 @@ impl World {
         let millis_max = if self.key_scans.rng.u8(..16) == 0 { 1_000 } else { 30 };
         let pause = Duration::from_millis(self.key_scans.rng.u64(1..millis_max));
         self.after(pause, Event::Scan);
-        let new = || (Scan { begun: self.now, ended: self.now, shown: Vec::new() }, Token::MIN);
+        let new = || {
+            (
+                Scan { started_at: self.now, completed_at: self.now, returned: Vec::new() },
+                Token::MIN,
+            )
+        };
         let (mut current, mut from) = self.key_scans.in_progress.take().unwrap_or_else(new);
-        if let Some((node, mut step)) = self.key_scans.step.take().or_else(|| self.begin_step(from))
+        if let Some((node, mut step)) = self.key_scans.step.take().or_else(|| self.start_step(from))
         {
             if let Some((member, call)) = step.poll_call() {
-                if let Some(answer) = self.answer_scan(node, member, &call) {
-                    step.on_answer(member, answer);
+                if let Some(reply) = self.serve_scan_call(node, member, &call) {
+                    step.on_answer(member, reply);
                 }
                 self.key_scans.step = Some((node, step));
             } else if self.cluster_state(node).is_some_and(|state| !step.is_outdated(state))
-                && let Ok((shown, next)) = step.finish(|_| true)
+                && let Ok((returned, next)) = step.finish(|_| true)
             {
-                current.shown.extend(shown);
+                current.returned.extend(returned);
                 let Some((next, _)) = next else {
-                    return self.key_scans.done.push(Scan { ended: self.now, ..current });
+                    return self.key_scans.done.push(Scan { completed_at: self.now, ..current });
                 };
                 from = next;
             }
@@ -80,7 +85,7 @@ impl World {
         self.nodes[node].process.as_ref().filter(|_| !self.nodes[node].is_paused)?.cluster_state()
     }
 
-    fn begin_step(&mut self, from: Token) -> Option<(usize, ReplicatedStep)> {
+    fn start_step(&mut self, from: Token) -> Option<(usize, ReplicatedStep)> {
         let node = self.key_scans.rng.usize(..self.nodes.len());
         let state = self.cluster_state(node)?.clone();
         let (quorums, budget) =
@@ -90,10 +95,15 @@ impl World {
 
     /// Executes a scan call on `member`. Returns `None` if the member is unreachable or must first
     /// load data from disk.
-    fn answer_scan(&mut self, asker: usize, member: NodeId, call: &Call) -> Option<CallReply> {
+    fn serve_scan_call(
+        &mut self,
+        coordinator: usize,
+        member: NodeId,
+        call: &Call,
+    ) -> Option<CallReply> {
         let &Call::Scan { from, to, budget } = call else { unreachable!("scans use tokens") };
         let (node, _) = self.running().find(|(_, process)| process.own() == Some(member))?;
-        if self.nodes[node].is_paused || self.network.is_cut(asker, node) {
+        if self.nodes[node].is_paused || self.network.is_cut(coordinator, node) {
             return None;
         }
         let wall = self.node_now(node).wall;

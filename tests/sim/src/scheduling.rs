@@ -35,13 +35,13 @@ impl World {
     pub(super) fn run_iteration(&mut self, node: usize) {
         let now = self.node_now(node);
         let Some(process) = &mut self.nodes[node].process else { return };
-        let mut has_answered = false;
+        let mut has_replied = false;
         for effect in process.run_iteration(now) {
-            has_answered |= effect.is_answer();
+            has_replied |= effect.is_reply();
             self.perform(node, now, effect);
         }
-        if has_answered {
-            self.fail_after_answer(node);
+        if has_replied {
+            self.fail_after_reply(node);
         }
         let it = &mut self.nodes[node];
         let Some(process) = &it.process else { return };
@@ -64,8 +64,8 @@ impl World {
             self.at(at, Event::Wake { node });
         }
         self.check_recovery(node);
-        if is_failed && !self.nodes[node].is_doomed {
-            self.doom(node);
+        if is_failed && !self.nodes[node].has_failed_wal {
+            self.on_wal_failure(node);
         }
     }
 }

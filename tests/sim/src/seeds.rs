@@ -11,11 +11,11 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use crate::report::Report;
-use crate::{Done, Failure, assert_coverage, parse_seed, run, say, standalone};
+use crate::{Failure, RunSummary, assert_coverage, eprint_line, parse_seed, run, standalone};
 
 /// Seeds that found bugs, with a description of each bug. A seed produces different events whenever
 /// the simulator changes, so each bug also has a unit test next to the affected state machine.
-const FOUND: [(u64, &str); 5] = [
+const REGRESSION_SEEDS: [(u64, &str); 5] = [
     (0x49d, "a node never repeated an unanswered request for a newer topology"),
     (0x23c35670, "a node whose disk was full during a flush never served again"),
     (0x7cd47, "a node that had issued far-future versions never completed anti-entropy"),
@@ -26,18 +26,18 @@ const FOUND: [(u64, &str); 5] = [
 /// Number of seeds that run every time.
 const FIXED_COUNT: u64 = 40;
 
-fn is_replay() -> Option<u64> {
+fn replay_seed() -> Option<u64> {
     std::env::var("SEED").ok().map(|text| parse_seed(&text).expect("SEED is a number"))
 }
 
 /// Runs seeds on all CPUs until they are exhausted or one fails.
 fn run_all(
-    run: fn(u64) -> Result<Done, Failure>,
+    run: fn(u64) -> Result<RunSummary, Failure>,
     seeds: impl Iterator<Item = u64> + Send,
 ) -> (Report, u64) {
     let seeds = Mutex::new(seeds);
     let failed: Mutex<Option<Failure>> = Mutex::new(None);
-    let sum = Mutex::new((Report::default(), 0));
+    let totals = Mutex::new((Report::default(), 0));
     let work = || {
         while failed.lock().expect("the mutex is not poisoned").is_none() {
             let Some(seed) = seeds.lock().expect("the mutex is not poisoned").next() else {
@@ -45,9 +45,9 @@ fn run_all(
             };
             match run(seed) {
                 Ok(done) => {
-                    let mut sum = sum.lock().expect("the mutex is not poisoned");
-                    sum.0.merge(&done.report);
-                    sum.1 += 1;
+                    let mut totals = totals.lock().expect("the mutex is not poisoned");
+                    totals.0.merge(&done.report);
+                    totals.1 += 1;
                 }
                 Err(failure) => *failed.lock().expect("the mutex is not poisoned") = Some(failure),
             }
@@ -63,11 +63,11 @@ fn run_all(
     {
         panic!("seed {seed:#x}: {reason}");
     }
-    sum.into_inner().expect("the mutex is not poisoned")
+    totals.into_inner().expect("the mutex is not poisoned")
 }
 
 /// Returns a number derived from the current commit hash.
-fn commit() -> u64 {
+fn commit_number() -> u64 {
     let head = || {
         let git = std::process::Command::new("git").args(["rev-parse", "HEAD"]).output().ok()?;
         String::from_utf8(git.stdout).ok()
@@ -79,27 +79,27 @@ fn commit() -> u64 {
 
 #[test]
 fn guarantees_hold_under_all_faults() {
-    if let Some(seed) = is_replay() {
+    if let Some(seed) = replay_seed() {
         let done = run(seed).unwrap_or_else(|failure| panic!("{}", failure.reason));
-        say(&format!("{}", done.report));
+        eprint_line(&format!("{}", done.report));
         return;
     }
-    let found = FOUND.iter().map(|(seed, _)| *seed);
-    let (mut report, mut count) = run_all(run, found.chain(0..FIXED_COUNT));
+    let regressions = REGRESSION_SEEDS.iter().map(|(seed, _)| *seed);
+    let (mut report, mut count) = run_all(run, regressions.chain(0..FIXED_COUNT));
     let seconds = std::env::var("SIM_SECONDS").ok().and_then(|it| it.parse().ok()).unwrap_or(0);
     let end = Instant::now() + Duration::from_secs(seconds);
-    let first = commit() << 4;
+    let first = commit_number() << 4;
     let fresh = (first..).take_while(move |_| Instant::now() < end);
-    let (its_report, its_count) = run_all(run, fresh);
-    report.merge(&its_report);
-    count += its_count;
-    say(&format!("{count} seeds, {its_count} of them from {first:#x} on\n{report}"));
+    let (fresh_report, fresh_count) = run_all(run, fresh);
+    report.merge(&fresh_report);
+    count += fresh_count;
+    eprint_line(&format!("{count} seeds, {fresh_count} of them from {first:#x} on\n{report}"));
     assert_coverage(&report, count);
 }
 
 #[test]
 fn same_seed_produces_the_same_run() {
-    if is_replay().is_some() {
+    if replay_seed().is_some() {
         return;
     }
     for seed in 0..5 {
@@ -111,10 +111,11 @@ fn same_seed_produces_the_same_run() {
 
 #[test]
 fn standalone_node_upholds_its_guarantees() {
-    if is_replay().is_some() {
+    if replay_seed().is_some() {
         return;
     }
-    let (report, count) = run_all(standalone::run, (0..200).chain((commit() << 4..).take(50)));
+    let (report, count) =
+        run_all(standalone::run, (0..200).chain((commit_number() << 4..).take(50)));
     standalone::assert_coverage(&report, count);
     for seed in 0..5 {
         assert_eq!(standalone::run(seed).unwrap(), standalone::run(seed).unwrap(), "seed {seed}");

@@ -37,7 +37,7 @@ impl SharedReads {
 
     /// Adds one of this core's keys to the set that is checked.
     pub(crate) fn watch(&mut self, token: Token, key: &[u8]) {
-        if self.keys.iter().all(|(known, _)| *known != token) {
+        if self.keys.iter().all(|(watched, _)| *watched != token) {
             self.keys.push((token, key.to_vec()));
         }
     }
@@ -56,14 +56,14 @@ impl SharedReads {
             return core.publish(Key { bytes: key, token }, Level::One);
         };
         if let Some(replication) = &core.replication {
-            let is_own = replication
+            let is_replica = replication
                 .coordinator()
                 .view()
                 .and_then(|view| view.local_replica(token))
                 .is_some();
-            let counts =
+            let is_serving =
                 matches!(replication.replica_state(), ReplicaState::Serving | ReplicaState::Frozen);
-            assert!(is_own && counts, "a thread reads a copy that does not count");
+            assert!(is_replica && is_serving, "a thread reads a copy that does not count");
             assert!(replication.serves_alone(token), "a thread reads what its core would not");
         }
         let store = core.shards.of(token).store_mut();

@@ -113,16 +113,16 @@ impl Feature {
             Self::SlowDisk => faults.slow_disk = None,
             Self::Flush => faults.flush = None,
             Self::Expiry => options.has_expiry = false,
-            Self::Held => network.held_permille = 0,
-            Self::Loss => (network.loss_permille, network.twice_permille) = (0, 0),
+            Self::Held => network.delayed_permille = 0,
+            Self::Loss => (network.loss_permille, network.duplicate_permille) = (0, 0),
             Self::Damage => network.damage_per_100k = 0,
             Self::Weak => options.weak_percent = 0,
-            Self::Early => options.is_troubled_early = false,
-            Self::Hasty => options.is_hasty = false,
+            Self::Early => options.has_early_faults = false,
+            Self::Hasty => options.has_early_clients = false,
             Self::Clocks => (options.clock_spread, options.drift_ppm) = (Duration::ZERO, 0),
             Self::Cores => options.layouts.iter_mut().for_each(|it| (it.shards, it.cores) = (1, 1)),
-            Self::Keeps => (options.keep_fails_percent, options.keep_slow_percent) = (0, 0),
-            Self::Majority => options.tries_majority = false,
+            Self::Keeps => (options.persist_failure_percent, options.persist_slow_percent) = (0, 0),
+            Self::Majority => options.tests_majority = false,
             Self::Change => faults.change = None,
             Self::RollBack => faults.roll_back = None,
             Self::Outage => faults.outage = None,
@@ -130,7 +130,7 @@ impl Feature {
             Self::Missed => faults.missed = None,
             Self::Backup => faults.backup = None,
             Self::Zones => options.has_zones = false,
-            Self::Moves => options.has_moves = false,
+            Self::Moves => options.has_address_changes = false,
             Self::Mail => (options.mail.delay_max, options.mail.capacity) = (Duration::ZERO, 1_024),
         }
     }
@@ -155,7 +155,8 @@ impl Reduction {
     pub fn options(&self, seed: u64) -> Options {
         let mut options = Options::draw(seed);
         self.without.iter().for_each(|feature| feature.turn_off(&mut options));
-        options.trouble = self.trouble_ms.map_or(options.trouble, Duration::from_millis);
+        options.fault_duration =
+            self.trouble_ms.map_or(options.fault_duration, Duration::from_millis);
         options.key_count = self.key_count.unwrap_or(options.key_count);
         options.client_count = self.client_count.unwrap_or(options.client_count);
         options
@@ -202,8 +203,8 @@ impl fmt::Display for Reduction {
 /// Returns the kind of a failure: the start of its message, with digits removed.
 #[must_use]
 pub fn kind_of(reason: &str) -> String {
-    let words = reason.split([':', '\n']).next().unwrap_or_default();
-    words.chars().filter(|it| !it.is_ascii_digit()).collect()
+    let prefix = reason.split([':', '\n']).next().unwrap_or_default();
+    prefix.chars().filter(|it| !it.is_ascii_digit()).collect()
 }
 
 /// Finds the smallest run with the same kind of failure. `run` executes a candidate and returns its
@@ -213,7 +214,7 @@ pub(super) fn shrink(
     (from, reason): (&Reduction, &str),
     run: impl Fn(&Reduction) -> Option<String>,
 ) -> Reduction {
-    let mut least = from.clone();
+    let mut minimal = from.clone();
     let kind = kind_of(reason);
     let mut tries = 0;
     let mut fails = |candidate: &Reduction| {
@@ -221,17 +222,17 @@ pub(super) fn shrink(
         tries <= TRY_COUNT_MAX && run(candidate).is_some_and(|reason| kind_of(&reason) == kind)
     };
     for feature in Feature::ALL {
-        let mut candidate = least.clone();
+        let mut candidate = minimal.clone();
         candidate.without.insert(feature);
-        let is_less =
-            format!("{:?}", candidate.options(seed)) != format!("{:?}", least.options(seed));
-        if is_less && fails(&candidate) {
-            least = candidate;
+        let is_smaller =
+            format!("{:?}", candidate.options(seed)) != format!("{:?}", minimal.options(seed));
+        if is_smaller && fails(&candidate) {
+            minimal = candidate;
         }
     }
     loop {
-        let options = least.options(seed);
-        let millis = u64::try_from(options.trouble.as_millis()).expect("it is short");
+        let options = minimal.options(seed);
+        let millis = u64::try_from(options.fault_duration.as_millis()).expect("it is short");
         let mut candidates = Vec::new();
         let fewer = |count: usize| {
             [1, count / 2, count - count.min(1)]
@@ -242,17 +243,17 @@ pub(super) fn shrink(
             [millis / 2, millis * 3 / 4, millis * 9 / 10]
                 .into_iter()
                 .filter(|it| *it > 50)
-                .map(|it| Reduction { trouble_ms: Some(it), ..least.clone() }),
+                .map(|it| Reduction { trouble_ms: Some(it), ..minimal.clone() }),
         );
         candidates.extend(
-            fewer(options.key_count).map(|it| Reduction { key_count: Some(it), ..least.clone() }),
+            fewer(options.key_count).map(|it| Reduction { key_count: Some(it), ..minimal.clone() }),
         );
         candidates.extend(
             fewer(options.client_count)
-                .map(|it| Reduction { client_count: Some(it), ..least.clone() }),
+                .map(|it| Reduction { client_count: Some(it), ..minimal.clone() }),
         );
-        let Some(next) = candidates.into_iter().find(|it| fails(it)) else { return least };
-        least = next;
+        let Some(next) = candidates.into_iter().find(|it| fails(it)) else { return minimal };
+        minimal = next;
     }
 }
 
@@ -265,17 +266,17 @@ mod tests {
     fn shrinking_drops_needless_features() {
         let needs = |it: &Reduction| {
             let options = it.options(5);
-            let is_long = options.trouble >= Duration::from_millis(700);
+            let is_long = options.fault_duration >= Duration::from_millis(700);
             let fails = is_long && !it.without.contains(&Feature::Mail) && options.key_count > 2;
             fails.then(|| "key-7 is gone: 3".to_owned())
         };
         let from = Reduction::default();
         assert!(needs(&from).is_some(), "{:?}", from.options(5));
-        let least = shrink(5, (&from, "key-1 is gone: 2"), needs);
-        assert!(!least.without.contains(&Feature::Mail));
-        let options = least.options(5);
+        let minimal = shrink(5, (&from, "key-1 is gone: 2"), needs);
+        assert!(!minimal.without.contains(&Feature::Mail));
+        let options = minimal.options(5);
         assert_eq!((options.key_count, options.client_count), (3, 1));
-        assert!(options.trouble < Duration::from_millis(1_000), "{options:?}");
+        assert!(options.fault_duration < Duration::from_millis(1_000), "{options:?}");
         assert!(options.faults.crash.is_none() && options.faults.partition.is_none());
     }
 

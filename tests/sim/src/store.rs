@@ -35,11 +35,11 @@ pub(super) fn on_disk(
     disk: SimulatedDisk,
     (cache_bytes_max, durability): (u64, Durability),
     seed: u64,
-    (now, is_rotten): (WallTime, bool),
+    (now, is_corrupted): (WallTime, bool),
 ) -> Result<Box<dyn Storage>, OpenFailure> {
     let setup = setup(cache_bytes_max, durability);
     let (store, recovered) = FileStorage::open(disk, setup, &options(shard, seed), now)?;
-    assert!(recovered.damages.is_empty() || is_rotten, "{:?}", recovered.damages);
+    assert!(recovered.damages.is_empty() || is_corrupted, "{:?}", recovered.damages);
     Ok(Box::new(store))
 }
 

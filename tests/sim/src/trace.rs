@@ -29,7 +29,7 @@ impl Trace {
     }
 
     /// Adds an event to the hash.
-    pub(super) fn note(&mut self, now: Instant, numbers: [u64; 3]) {
+    pub(super) fn record(&mut self, now: Instant, numbers: [u64; 3]) {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&now.as_nanos().to_le_bytes());
         for (index, number) in numbers.iter().enumerate() {
@@ -39,14 +39,18 @@ impl Trace {
     }
 
     /// Writes a description of an event to the log, if logging is enabled.
-    pub(super) fn say(&mut self, now: Instant, what: impl FnOnce() -> String) {
+    pub(super) fn log(&mut self, now: Instant, describe: impl FnOnce() -> String) {
         if self.bytes_left == 0 {
             return;
         }
         let Some(file) = &mut self.file else { return };
         let nanos = now.as_nanos();
-        let line =
-            format!("{:>4}.{:06} {}\n", nanos / 1_000_000_000, nanos / 1_000 % 1_000_000, what());
+        let line = format!(
+            "{:>4}.{:06} {}\n",
+            nanos / 1_000_000_000,
+            nanos / 1_000 % 1_000_000,
+            describe()
+        );
         self.bytes_left = self.bytes_left.saturating_sub(line.len());
         // Errors while writing the log are ignored.
         let _ = file.write_all(line.as_bytes());

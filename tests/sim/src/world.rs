@@ -28,18 +28,18 @@ use super::changes::Departure;
 use super::clients::Clients;
 use super::effect::{Effect, Frame, Route};
 use super::event::{Control, Event, Scheduled};
-use super::history::Ledger;
+use super::history::History;
+use super::injector::{FaultInjector, Heal};
 use super::lifecycle::new_disks;
 use super::loss_tracker::LossTracker;
 use super::network::{Network, Sent, USER_TIMEOUT, first_address};
 use super::options::{Backend, Options};
 use super::process::{Port, Process};
+use super::properties::monitor::Monitor;
 use super::properties::quorums_count_only_valid_replies;
-use super::properties::watch::Watch;
 use super::report::Report;
 use super::stream::stream;
 use super::trace::Trace;
-use super::trouble::{Heal, Trouble};
 use crate::scans::Scans;
 
 /// Wall clock time at the start of a run, in milliseconds since the Unix epoch.
@@ -63,7 +63,7 @@ pub(super) struct Node {
     pub(super) version: u16,
     /// The name of the member that it replaces, or empty.
     pub(super) replaces: String,
-    pub(super) kept: Option<Vec<u8>>,
+    pub(super) durable_state: Option<Vec<u8>>,
     /// One disk per shard. Empty for the memory backend.
     pub(super) disks: Vec<SimulatedDisk>,
     /// The ID of its current store.
@@ -86,13 +86,13 @@ pub(super) struct Node {
     /// Set while its start is scheduled.
     pub(super) is_starting: bool,
     /// Set if its WAL has failed and its restart is scheduled.
-    pub(super) is_doomed: bool,
-    pub(super) doomed_at: Instant,
+    pub(super) has_failed_wal: bool,
+    pub(super) wal_failed_at: Instant,
     /// Set if its disks were rolled back and it has not detected that yet.
     pub(super) is_rolled_back: bool,
     /// Set if data on its disks is corrupted. Any record may be missing until anti-entropy
     /// completes.
-    pub(super) is_rotten: bool,
+    pub(super) is_corrupted: bool,
 }
 
 impl Node {
@@ -124,8 +124,8 @@ pub(super) struct World {
     pub(super) nodes: Vec<Node>,
     pub(super) network: Network,
     pub(super) clients: Clients,
-    pub(super) ledger: Ledger,
-    pub(super) trouble: Trouble,
+    pub(super) history: History,
+    pub(super) injector: FaultInjector,
     pub(super) backups: Backups,
     pub(super) key_scans: Scans,
     /// The departure in progress.
@@ -133,7 +133,7 @@ pub(super) struct World {
     /// The nodes of the majority that is currently being tested on its own.
     pub(super) majority: Vec<usize>,
     pub(super) loss_tracker: LossTracker,
-    pub(super) watch: Watch,
+    pub(super) monitor: Monitor,
     pub(super) report: Report,
     pub(super) trace: Trace,
     queue: BinaryHeap<Reverse<Scheduled>>,
@@ -151,14 +151,14 @@ impl World {
             nodes,
             network,
             clients: Clients::new(&options),
-            ledger: Ledger::default(),
-            trouble: Trouble::new(&options),
+            history: History::default(),
+            injector: FaultInjector::new(&options),
             backups: Backups::default(),
             key_scans: Scans::new(options.seed),
             departure: None,
             majority: Vec::new(),
             loss_tracker: LossTracker::default(),
-            watch: Watch::default(),
+            monitor: Monitor::default(),
             report: Report::default(),
             trace: Trace::new(log),
             queue: BinaryHeap::new(),
@@ -191,17 +191,18 @@ impl World {
     pub(super) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         while self.queue.peek().is_some_and(|it| it.0.at <= end) {
-            let Reverse(Scheduled { at, event, .. }) = self.queue.pop().expect("the queue is not empty");
+            let Reverse(Scheduled { at, event, .. }) =
+                self.queue.pop().expect("the queue is not empty");
             self.now = at;
             self.dispatch(event);
         }
         self.now = end;
     }
 
-    /// Runs until `holds` returns `true`. Returns `false` if that does not happen within `max`.
-    pub(super) fn run_until(&mut self, max: Duration, holds: impl Fn(&Self) -> bool) -> bool {
+    /// Runs until `condition` returns `true`. Returns `false` if that does not happen within `max`.
+    pub(super) fn run_until(&mut self, max: Duration, condition: impl Fn(&Self) -> bool) -> bool {
         let end = self.now + max;
-        while !holds(self) {
+        while !condition(self) {
             if self.now >= end {
                 return false;
             }
@@ -241,7 +242,7 @@ impl World {
             Event::Connect { initiator, acceptor, generation } => {
                 self.on_connect((initiator, acceptor), generation);
             }
-            Event::Persisted { node, run, bytes } => self.on_kept(node, run, bytes),
+            Event::Persisted { node, run, bytes } => self.on_persisted(node, run, bytes),
             Event::Client(client) => self.on_client(client),
             Event::WriteLate(node) => self.write_late(node),
             Event::ReadAtExpiry(key) => self.read_at_expiry(key),
@@ -261,7 +262,7 @@ impl World {
         let (sender, source) =
             (Sender::Proven(self.nodes[from].id(from)), self.nodes[from].address);
         let Some(process) = &mut self.nodes[to].process else { return };
-        self.trace.note(self.now, [1, to as u64, xxh3_64(bytes)]);
+        self.trace.record(self.now, [1, to as u64, xxh3_64(bytes)]);
         process.on_member(now, member::Input::Datagram { from: source, sender, bytes });
         self.run_iteration(to);
     }
@@ -278,24 +279,24 @@ impl World {
         let Some(process) = &mut self.nodes[to].process else { return };
         match control {
             Control::Exchange(bytes) => {
-                self.trace.note(self.now, [2, to as u64, xxh3_64(bytes)]);
-                self.trace.say(self.now, || format!("n{to} <- n{from} Exchange"));
+                self.trace.record(self.now, [2, to as u64, xxh3_64(bytes)]);
+                self.trace.log(self.now, || format!("n{to} <- n{from} Exchange"));
                 process.on_member(now, member::Input::Exchange { sender, bytes });
             }
             Control::Request(bytes) => {
-                self.trace.note(self.now, [3, to as u64, xxh3_64(bytes)]);
+                self.trace.record(self.now, [3, to as u64, xxh3_64(bytes)]);
                 let request = Request::decode(bytes).expect("it was encoded here");
-                self.trace.say(self.now, || format!("n{to} <- n{from} {request:?}"));
+                self.trace.log(self.now, || format!("n{to} <- n{from} {request:?}"));
                 if let Request::Accept { base, .. } = &request {
-                    self.watch.voted.extend([from, to].map(|node| (base.epoch + 1, node)));
+                    self.monitor.voted.extend([from, to].map(|node| (base.epoch + 1, node)));
                 }
                 process.on_request(now, from, request);
             }
             Control::Response(bytes) => {
-                self.trace.note(self.now, [4, to as u64, xxh3_64(bytes)]);
-                let answer = Response::decode(bytes).expect("it was encoded here");
-                self.trace.say(self.now, || format!("n{to} <- n{from} {answer:?}"));
-                process.on_member(now, member::Input::Response(source, sender, answer));
+                self.trace.record(self.now, [4, to as u64, xxh3_64(bytes)]);
+                let response = Response::decode(bytes).expect("it was encoded here");
+                self.trace.log(self.now, || format!("n{to} <- n{from} {response:?}"));
+                process.on_member(now, member::Input::Response(source, sender, response));
             }
         }
         self.run_iteration(to);
@@ -335,13 +336,13 @@ impl World {
 
     /// Breaks a connection whose data has been blocked by a partition for too long.
     pub(super) fn time_out_link(&mut self, ends: (Port, Port), generation: u64) {
-        let ways = [(ends.0.0, ends.1.0), (ends.1.0, ends.0.0)];
+        let routes = [(ends.0.0, ends.1.0), (ends.1.0, ends.0.0)];
         let link = &self.network.links[&ends];
-        let waits = |lane: usize| {
-            let (from, to) = ways[lane];
+        let is_blocked = |lane: usize| {
+            let (from, to) = routes[lane];
             !link.lanes[lane].frames.is_empty() && self.network.is_cut(from, to)
         };
-        if link.generation == generation && (waits(0) || waits(1)) {
+        if link.generation == generation && (is_blocked(0) || is_blocked(1)) {
             self.break_link(ends, Duration::ZERO);
         }
     }
@@ -356,19 +357,19 @@ impl World {
         let (from, to) = if lane == 0 { (ends.0.0, ends.1.0) } else { (ends.1.0, ends.0.0) };
         let Sent { frame, wall, .. } = sent;
         let hash = xxh3_64(&frame.messages) ^ xxh3_64(&frame.commands);
-        self.trace.note(self.now, [5 + lane as u64, to as u64, hash]);
+        self.trace.record(self.now, [5 + lane as u64, to as u64, hash]);
         self.report.count("frames");
         if self.trace.is_on() {
             for message in message::read(&frame.messages).flatten() {
                 let text = match message {
                     Message::PeerRequest(ask, mutation) => {
-                        format!("{ask:?} {}", brief(Some(&mutation)))
+                        format!("{ask:?} {}", abbreviate(Some(&mutation)))
                     }
                     Message::Reply(reply, record) => {
-                        format!("{reply:?} {}", brief(record.as_ref()))
+                        format!("{reply:?} {}", abbreviate(record.as_ref()))
                     }
                 };
-                self.trace.say(self.now, || format!("n{to} <- n{from} {text}"));
+                self.trace.log(self.now, || format!("n{to} <- n{from} {text}"));
             }
         }
         self.tap(ends, &frame.messages);
@@ -376,25 +377,25 @@ impl World {
         let remote = (self.nodes[from].id(from), *wall);
         let process = self.nodes[to].process.as_mut().expect("the node is running");
         if lane == 0 {
-            let way = Route { initiator: ends.0, shard: ends.1.1, generation };
-            process.on_asked(now, way, remote, frame);
+            let route = Route { initiator: ends.0, shard: ends.1.1, generation };
+            process.on_requests(now, route, remote, frame);
         } else {
-            process.on_replied(now, ends.0.1, remote, frame);
+            process.on_replies(now, ends.0.1, remote, frame);
             self.end_tap(to);
         }
         self.run_iteration(to);
     }
 
-    /// Breaks a connection. The initiator detects that within `noticed`.
-    pub(super) fn break_link(&mut self, ends: (Port, Port), noticed: Duration) {
-        let delay = self.network.up_to(noticed);
+    /// Breaks a connection. The initiator detects that within `detection_max`.
+    pub(super) fn break_link(&mut self, ends: (Port, Port), detection_max: Duration) {
+        let delay = self.network.up_to(detection_max);
         let link = self.network.links.entry(ends).or_default();
         link.cut_off();
         let (initiator, acceptor) = ends;
         if std::mem::replace(&mut link.is_up, false) {
             let generation = link.generation;
             self.trace
-                .say(self.now, || format!("connection n{initiator:?} - n{acceptor:?} breaks"));
+                .log(self.now, || format!("connection n{initiator:?} - n{acceptor:?} breaks"));
             self.after(delay, Event::Lost { initiator, acceptor, generation });
         } else {
             // The connection was already down, so keep its scheduled events valid.
@@ -409,12 +410,12 @@ impl World {
         let now = self.node_now(initiator.0);
         let peer = self.nodes[acceptor.0].id(acceptor.0);
         let Some(process) = &mut self.nodes[initiator.0].process else { return };
-        self.trace.note(self.now, [7, initiator.0 as u64, acceptor.0 as u64]);
-        self.trace.say(self.now, || format!("n{initiator:?} notices that n{acceptor:?} is gone"));
+        self.trace.record(self.now, [7, initiator.0 as u64, acceptor.0 as u64]);
+        self.trace.log(self.now, || format!("n{initiator:?} notices that n{acceptor:?} is gone"));
         let peer = (peer, acceptor.1);
         process.on_link(now, initiator.1, peer, false);
         self.run_iteration(initiator.0);
-        let pause = self.network.up_to(self.options.network.pause_max);
+        let pause = self.network.up_to(self.options.network.reconnect_delay_max);
         self.after(pause, Event::Connect { initiator, acceptor, generation });
     }
 
@@ -422,18 +423,18 @@ impl World {
         if self.network.links[&(initiator, acceptor)].generation != generation {
             return;
         }
-        let can = self.network.is_open(initiator.0, acceptor.0)
+        let is_reachable = self.network.is_open(initiator.0, acceptor.0)
             && self.nodes[acceptor.0].process.is_some()
             && !self.nodes[acceptor.0].is_paused;
         let now = self.node_now(initiator.0);
         let (peer, address) =
             (self.nodes[acceptor.0].id(acceptor.0), self.nodes[acceptor.0].address);
         let Some(process) = &mut self.nodes[initiator.0].process else { return };
-        if !can || !process.finds(initiator.1, peer, address) {
-            let pause = self.options.network.pause_max * 2 / 5;
+        if !is_reachable || !process.finds(initiator.1, peer, address) {
+            let pause = self.options.network.reconnect_delay_max * 2 / 5;
             return self.after(pause, Event::Connect { initiator, acceptor, generation });
         }
-        self.trace.note(self.now, [8, initiator.0 as u64, acceptor.0 as u64]);
+        self.trace.record(self.now, [8, initiator.0 as u64, acceptor.0 as u64]);
         self.network.links.get_mut(&(initiator, acceptor)).expect("the link exists").is_up = true;
         process.on_link(now, initiator.1, (peer, acceptor.1), true);
         self.run_iteration(initiator.0);
@@ -458,13 +459,13 @@ impl World {
     }
 
     /// Schedules a membership state write. It may be slow, or it may fail and stop the process.
-    fn keep(&mut self, node: usize, bytes: Vec<u8>) {
+    fn persist(&mut self, node: usize, bytes: Vec<u8>) {
         let run = self.nodes[node].run;
-        let time = self.draw_keep_time();
+        let time = self.draw_persist_time();
         self.after(time, Event::Persisted { node, run, bytes });
     }
 
-    fn on_kept(&mut self, node: usize, run: u64, bytes: Vec<u8>) {
+    fn on_persisted(&mut self, node: usize, run: u64, bytes: Vec<u8>) {
         let now = self.node_now(node);
         let it = &mut self.nodes[node];
         if it.run != run || it.process.is_none() {
@@ -473,12 +474,12 @@ impl World {
         }
         let may_fail = self.may_stop(node);
         let it = &mut self.nodes[node];
-        if may_fail && self.trouble.fails_to_keep(self.options.keep_fails_percent) {
+        if may_fail && self.injector.persist_fails(self.options.persist_failure_percent) {
             self.report.count("keeps that fail");
             self.stop(node, false);
-            return self.start_later(node, 2_000);
+            return self.schedule_start(node, 2_000);
         }
-        it.kept = Some(bytes);
+        it.durable_state = Some(bytes);
         let process = it.process.as_mut().expect("the node is running");
         process.on_member(now, member::Input::Persisted);
         self.run_iteration(node);
@@ -516,30 +517,30 @@ impl World {
                     self.break_link(ends, Duration::from_millis(50));
                 }
             }
-            Effect::Reply { way, frame } => {
-                let ends = (way.initiator, (node, way.shard));
+            Effect::Reply { route, frame } => {
+                let ends = (route.initiator, (node, route.shard));
                 let link = self.network.links.entry(ends).or_default();
-                if link.is_up && link.generation == way.generation {
+                if link.is_up && link.generation == route.generation {
                     self.put(ends, 1, now, frame);
                 }
             }
-            Effect::Ended { tag, end, epoch } => {
-                self.trace.say(self.now, || format!("n{node} ends {tag} {end:?}"));
-                if let Some(index) = self.ledger.end(tag, self.now, end) {
+            Effect::Completed { tag, end, epoch } => {
+                self.trace.log(self.now, || format!("n{node} ends {tag} {end:?}"));
+                if let Some(index) = self.history.end(tag, self.now, end) {
                     quorums_count_only_valid_replies(self, index, epoch);
-                    self.on_ended(index);
+                    self.on_completed(index);
                 }
             }
             Effect::Installed(topology) => self.on_installed(node, &topology),
-            Effect::Flushing(asked) => self.on_flushing(node, asked),
-            Effect::Flushed { asked, result } => self.on_flushed(node, asked, result),
-            Effect::Persist(bytes) => self.keep(node, bytes),
+            Effect::Flushing(version) => self.on_flushing(node, version),
+            Effect::Flushed { version, result } => self.on_flushed(node, version, result),
+            Effect::Persist(bytes) => self.persist(node, bytes),
             Effect::DataLossSuspected(store) => self.on_data_loss_suspected(node, store),
             // The operator upgrades the node.
             Effect::Outdated => {
                 self.nodes[node].version = VERSION;
                 self.stop(node, false);
-                self.start_later(node, 2_000);
+                self.schedule_start(node, 2_000);
             }
         }
     }
@@ -566,7 +567,7 @@ impl World {
         if !std::mem::take(&mut self.nodes[node].is_paused) {
             return;
         }
-        self.trace.say(self.now, || format!("n{node} resumes"));
+        self.trace.log(self.now, || format!("n{node} resumes"));
         let backlog = std::mem::take(&mut self.nodes[node].backlog);
         // Its wake-up time may have passed during the pause.
         self.nodes[node].wake_at = None;
@@ -589,7 +590,7 @@ impl World {
 }
 
 /// Abbreviates a mutation for the event log.
-fn brief(mutation: Option<&Mutation<'_>>) -> String {
+fn abbreviate(mutation: Option<&Mutation<'_>>) -> String {
     let Some(mutation) = mutation else { return "-".to_owned() };
     let Mutation { key, value, version, .. } = mutation;
     let value = value.map(super::history::text);
@@ -612,9 +613,9 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
         identity: 0,
         own: None,
         weight: options.weight,
-        version: if options.is_upgraded { VERSION_MIN } else { VERSION },
+        version: if options.has_upgrades { VERSION_MIN } else { VERSION },
         replaces: String::new(),
-        kept: None,
+        durable_state: None,
         disks,
         store,
         clock_ms: clocks.i64(-spread..=spread),
@@ -628,10 +629,10 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
         served_at: Instant::ZERO,
         late_count: 0,
         is_starting: false,
-        is_doomed: false,
-        doomed_at: Instant::ZERO,
+        has_failed_wal: false,
+        wal_failed_at: Instant::ZERO,
         is_rolled_back: false,
-        is_rotten: false,
+        is_corrupted: false,
     }
 }
 
@@ -645,7 +646,7 @@ impl Node {
 }
 
 /// Scales a time by `times / by`. Rounds up, so that a node is never woken before its deadline.
-fn scaled(at: Instant, times: u64, by: u64) -> Instant {
-    let nanos = (u128::from(at.as_nanos()) * u128::from(times)).div_ceil(by.into());
+fn scaled(at: Instant, numerator: u64, denominator: u64) -> Instant {
+    let nanos = (u128::from(at.as_nanos()) * u128::from(numerator)).div_ceil(denominator.into());
     Instant::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }

@@ -17,7 +17,7 @@ pub const REPLY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Error codes which guarantee that nothing was written.
 const REFUSALS: [&str; 4] = ["NOQUORUM", "LOADING", "DISKFULL", "TRYAGAIN"];
 /// Fragments of the errors for transactions and scripts that timed out on a slow machine.
-const TOO_SLOW: [&str; 2] = [
+const TIMEOUT_ERRORS: [&str; 2] = [
     "for a single-key transaction in a cluster and changed nothing",
     "exceeded its time limit and was rolled back",
 ];
@@ -44,7 +44,7 @@ pub struct Caller {
     endpoints: Vec<Endpoint>,
     level: Option<&'static str>,
     /// Number of failovers so far.
-    move_count: usize,
+    failover_count: usize,
     connection: Option<Client>,
 }
 
@@ -53,24 +53,24 @@ impl Caller {
     /// the default.
     #[must_use]
     pub fn new(endpoints: Vec<Endpoint>, level: Option<&'static str>) -> Self {
-        Self { endpoints, level, move_count: 0, connection: None }
+        Self { endpoints, level, failover_count: 0, connection: None }
     }
 
     /// Returns a number that identifies the current connection.
     #[must_use]
     pub fn connection_number(&self) -> usize {
-        self.move_count
+        self.failover_count
     }
 
     /// Closes the connection. The next request goes to the next node.
     pub fn fail_over(&mut self) {
-        self.move_count += 1;
+        self.failover_count += 1;
         self.connection = None;
     }
 
     /// Sends one request.
-    pub fn ask<T: AsRef<[u8]>>(&mut self, words: &[T]) -> CallOutcome {
-        self.ask_all(&encode(words), 1)
+    pub fn ask<T: AsRef<[u8]>>(&mut self, args: &[T]) -> CallOutcome {
+        self.ask_all(&encode(args), 1)
     }
 
     /// Sends `count` pipelined requests, such as a `MULTI`/`EXEC` transaction. Returns the last
@@ -88,7 +88,8 @@ impl Caller {
 
     fn connection(&mut self) -> Option<&mut Client> {
         if self.connection.is_none() {
-            let mut connection = connect(&self.endpoints[self.move_count % self.endpoints.len()])?;
+            let mut connection =
+                connect(&self.endpoints[self.failover_count % self.endpoints.len()])?;
             if let Some(level) = self.level {
                 let request = encode(&["GRIDKV", "CONSISTENCY", level]);
                 if exchange(&mut connection, &request, 1) != CallOutcome::Value(ok()) {
@@ -117,7 +118,7 @@ fn exchange(connection: &mut Client, requests: &[u8], count: usize) -> CallOutco
     let mut last = Value::Null;
     for _ in 0..count {
         last = match connection.try_reply_bytes().map(|bytes| value(&bytes)) {
-            Ok(Value::Error(text)) => return failure(&String::from_utf8_lossy(&text)),
+            Ok(Value::Error(text)) => return classify_error(&String::from_utf8_lossy(&text)),
             Ok(reply) => reply,
             Err(_) => return CallOutcome::Unknown(NO_REPLY.to_owned()),
         };
@@ -125,10 +126,10 @@ fn exchange(connection: &mut Client, requests: &[u8], count: usize) -> CallOutco
     CallOutcome::Value(last)
 }
 
-fn failure(text: &str) -> CallOutcome {
+fn classify_error(text: &str) -> CallOutcome {
     let text = text.trim_start_matches("EXECABORT Transaction discarded because of: ");
     if REFUSALS.iter().any(|code| text.starts_with(code))
-        || TOO_SLOW.iter().any(|end| text.contains(end))
+        || TIMEOUT_ERRORS.iter().any(|end| text.contains(end))
     {
         CallOutcome::Refused(text.to_owned())
     } else {

@@ -41,7 +41,7 @@ struct KeyState {
     /// The newest write that is known to have been applied.
     settled: Write,
     /// Later writes with an unknown outcome, oldest first.
-    open: Vec<Write>,
+    uncertain: Vec<Write>,
 }
 
 /// The writes of one client, with their outcomes.
@@ -49,7 +49,7 @@ struct KeyState {
 pub struct KeyModel {
     client: u16,
     sequence: u64,
-    pages: Vec<KeyState>,
+    keys: Vec<KeyState>,
     /// Number of applied writes.
     pub done_count: u64,
     /// Number of writes with an unknown outcome.
@@ -63,14 +63,14 @@ impl KeyModel {
     #[must_use]
     pub fn new(client: u16, key_count: usize) -> Self {
         let nothing = Write { sequence: 0, is_deletion: true };
-        let pages = vec![KeyState { settled: nothing, open: Vec::new() }; key_count];
-        Self { client, sequence: 0, pages, done_count: 0, unknown_count: 0, refused_count: 0 }
+        let keys = vec![KeyState { settled: nothing, uncertain: Vec::new() }; key_count];
+        Self { client, sequence: 0, keys, done_count: 0, unknown_count: 0, refused_count: 0 }
     }
 
     /// Returns the number of keys.
     #[must_use]
     pub fn key_count(&self) -> usize {
-        self.pages.len()
+        self.keys.len()
     }
 
     /// Returns the name of a key.
@@ -89,25 +89,25 @@ impl KeyModel {
 
     /// Records the outcome of a write.
     pub fn end(&mut self, key: usize, write: Write, write_outcome: WriteOutcome) {
-        let page = &mut self.pages[key];
+        let state = &mut self.keys[key];
         match write_outcome {
             WriteOutcome::Done => {
-                *page = KeyState { settled: write, open: Vec::new() };
+                *state = KeyState { settled: write, uncertain: Vec::new() };
                 self.done_count += 1;
             }
             WriteOutcome::Refused => self.refused_count += 1,
             WriteOutcome::Unknown => {
-                page.open.push(write);
+                state.uncertain.push(write);
                 self.unknown_count += 1;
             }
         }
     }
 
-    /// Returns `true` if the key may exist (with `is_there`) or may be absent (without it).
+    /// Returns `true` if the key may exist (with `exists`) or may be absent (without it).
     #[must_use]
-    pub fn allows(&self, key: usize, is_there: bool) -> bool {
-        let page = &self.pages[key];
-        page.open.iter().chain([&page.settled]).any(|write| write.is_deletion != is_there)
+    pub fn allows(&self, key: usize, exists: bool) -> bool {
+        let state = &self.keys[key];
+        state.uncertain.iter().chain([&state.settled]).any(|write| write.is_deletion != exists)
     }
 
     /// Checks that a read returned a possible value for the key. With `settles`, also settles the
@@ -119,24 +119,24 @@ impl KeyModel {
     pub fn check(&mut self, key: usize, value: Option<&[u8]>, settles: bool) -> Result<(), String> {
         let name = self.key_name(key);
         let mark = value.map(Mark::read).transpose();
-        let mark = mark.map_err(|wrong| format!("{name} holds {wrong}"))?;
-        let page = &mut self.pages[key];
-        let is_it = |write: &Write| match mark {
+        let mark = mark.map_err(|error| format!("{name} holds {error}"))?;
+        let state = &mut self.keys[key];
+        let is_match = |write: &Write| match mark {
             None => write.is_deletion,
             Some(mark) => {
                 mark.client == self.client && mark.sequence == write.sequence && !write.is_deletion
             }
         };
-        if is_it(&page.settled) {
+        if is_match(&state.settled) {
             return Ok(());
         }
-        let Some(index) = page.open.iter().position(is_it) else {
+        let Some(index) = state.uncertain.iter().position(is_match) else {
             let found = mark.map_or_else(|| "nothing".to_owned(), |mark| mark.to_string());
-            return Err(format!("{name} holds {found}, but it must be one of {page:?}"));
+            return Err(format!("{name} holds {found}, but it must be one of {state:?}"));
         };
         if settles {
-            page.settled = page.open[index];
-            page.open.drain(..=index);
+            state.settled = state.uncertain[index];
+            state.uncertain.drain(..=index);
         }
         Ok(())
     }

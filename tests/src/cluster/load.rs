@@ -66,20 +66,20 @@ impl Counter {
         self.unknown += 1;
     }
 
-    /// Checks an observed value. `is_own` is set if the value is the reply to an increment.
+    /// Checks an observed value. `is_increment` is set if the value is the reply to an increment.
     ///
     /// # Errors
     ///
     /// Returns a description of the mismatch if the counter cannot have this value.
-    pub fn see(&mut self, number: i64, is_own: bool) -> Result<(), String> {
+    pub fn see(&mut self, number: i64, is_increment: bool) -> Result<(), String> {
         let found = u64::try_from(number).map_err(|_| format!("a counter is {number}"))?;
-        if is_own {
+        if is_increment {
             self.done += 1;
         }
         let range = self.done..=self.done + self.unknown;
-        let has_gone_back = found < self.last || is_own && found == self.last;
-        if has_gone_back || !range.contains(&found) {
-            return Err(format!("a counter is {found}, own {is_own}: {self:?}"));
+        let has_regressed = found < self.last || is_increment && found == self.last;
+        if has_regressed || !range.contains(&found) {
+            return Err(format!("a counter is {found}, own {is_increment}: {self:?}"));
         }
         self.last = found;
         Ok(())
@@ -90,7 +90,7 @@ impl Counter {
 #[derive(Debug)]
 pub struct Load {
     progresses: Vec<Arc<Progress>>,
-    is_over: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Result<Account, String>>>,
 }
 
@@ -112,7 +112,7 @@ impl Load {
     #[must_use]
     pub fn go_on(accounts: Vec<Account>, options: &Options) -> Self {
         let mut rng = Rng::with_seed(options.seed);
-        let is_over = Arc::new(AtomicBool::new(false));
+        let should_stop = Arc::new(AtomicBool::new(false));
         let (mut progresses, mut threads) = (Vec::new(), Vec::new());
         for (account, endpoints) in accounts.into_iter().zip(&options.endpoints) {
             let progress = Arc::new(Progress::default());
@@ -123,17 +123,17 @@ impl Load {
                 progress: Arc::clone(&progress),
                 failing_since: None,
             };
-            let is_over = Arc::clone(&is_over);
+            let should_stop = Arc::clone(&should_stop);
             progresses.push(progress);
             threads.push(std::thread::spawn(move || {
-                while !is_over.load(Ordering::Acquire) {
+                while !should_stop.load(Ordering::Acquire) {
                     client.step()?;
                 }
-                client.note_success();
+                client.record_success();
                 Ok(client.account)
             }));
         }
-        Self { progresses, is_over, threads }
+        Self { progresses, should_stop, threads }
     }
 
     /// Waits until every client has made `count` consecutive successful requests, counting from
@@ -142,7 +142,7 @@ impl Load {
     /// # Panics
     ///
     /// Panics on a timeout, or if a client detects a wrong reply.
-    pub fn wait_for_streak(&self, what: &str, count: u64) {
+    pub fn wait_for_streak(&self, description: &str, count: u64) {
         for progress in &self.progresses {
             progress.streak.store(0, Ordering::Release);
         }
@@ -155,7 +155,7 @@ impl Load {
             assert!(!self.has_failed(), "a client received a wrong reply");
             assert!(
                 Instant::now() < deadline,
-                "timed out waiting for: {what}: {}",
+                "timed out waiting for: {description}: {}",
                 self.refusals()
             );
             std::thread::sleep(PAUSE);
@@ -187,7 +187,7 @@ impl Load {
     ///
     /// Returns the first wrong reply.
     pub fn stop(mut self) -> Result<Vec<Account>, String> {
-        self.is_over.store(true, Ordering::Release);
+        self.should_stop.store(true, Ordering::Release);
         let threads = std::mem::take(&mut self.threads);
         let panicked = |_| Err("a client panicked; see the output above".to_owned());
         threads.into_iter().map(|it| it.join().unwrap_or_else(panicked)).collect()
@@ -196,10 +196,10 @@ impl Load {
 
 impl Drop for Load {
     fn drop(&mut self) {
-        self.is_over.store(true, Ordering::Release);
+        self.should_stop.store(true, Ordering::Release);
         for thread in std::mem::take(&mut self.threads) {
-            if let Ok(Err(wrong)) = thread.join() {
-                crate::process::say(&wrong);
+            if let Ok(Err(error)) = thread.join() {
+                crate::process::say(&error);
             }
         }
     }
@@ -263,7 +263,7 @@ impl LoadClient {
             CallOutcome::Value(Value::Integer(number)) => {
                 self.progress.done.fetch_add(1, Ordering::Release);
                 let seen = self.account.counter.see(number, true);
-                seen.map_err(|wrong| format!("{name}: {wrong}"))
+                seen.map_err(|error| format!("{name}: {error}"))
             }
             CallOutcome::Value(other) => Err(format!("{name}: INCR is answered with {other:?}")),
             CallOutcome::Unknown(_) => {
@@ -274,21 +274,21 @@ impl LoadClient {
         }
     }
 
-    fn ask(&mut self, words: &[&[u8]]) -> CallOutcome {
-        let asked_at = Instant::now();
-        let outcome = self.caller.ask(words);
-        if let CallOutcome::Refused(why) | CallOutcome::Unknown(why) = &outcome {
-            self.progress.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone_from(why);
+    fn ask(&mut self, args: &[&[u8]]) -> CallOutcome {
+        let sent_at = Instant::now();
+        let outcome = self.caller.ask(args);
+        if let CallOutcome::Refused(reason) | CallOutcome::Unknown(reason) = &outcome {
+            self.progress.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone_from(reason);
             self.progress.streak.store(0, Ordering::Release);
-            self.failing_since.get_or_insert(asked_at);
+            self.failing_since.get_or_insert(sent_at);
             std::thread::sleep(PAUSE);
         } else {
-            self.note_success();
+            self.record_success();
         }
         outcome
     }
 
-    fn note_success(&mut self) {
+    fn record_success(&mut self) {
         self.progress.streak.fetch_add(1, Ordering::AcqRel);
         if let Some(since) = self.failing_since.take() {
             self.account.outages.push((since, Instant::now()));
@@ -331,7 +331,7 @@ impl Account {
             other => return Err(format!("GET is answered with {other:?}")),
         };
         let mut counter = self.counter;
-        counter.see(number, false).map_err(|wrong| format!("{name}: {wrong}"))?;
+        counter.see(number, false).map_err(|error| format!("{name}: {error}"))?;
         if settles {
             self.counter = counter;
         }

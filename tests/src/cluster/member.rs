@@ -166,10 +166,10 @@ impl Member {
     /// Waits for the node to exit on its own. Returns its exit status and complete log.
     pub fn wait_for_end(&mut self) -> (ExitStatus, String) {
         let status = self.program().wait();
-        let said = self.program().lines.join("\n");
+        let output = self.program().lines.join("\n");
         self.endpoint.set(None);
         self.program = None;
-        (status, said)
+        (status, output)
     }
 
     /// Suspends the node until [`Member::resume`] is called.
@@ -224,17 +224,21 @@ impl Member {
     /// # Panics
     ///
     /// Panics on a timeout. The message includes the last status and the log.
-    pub fn wait_for_status(&mut self, what: &str, mut is_so: impl FnMut(&Json) -> bool) -> Json {
+    pub fn wait_for_status(
+        &mut self,
+        description: &str,
+        mut condition: impl FnMut(&Json) -> bool,
+    ) -> Json {
         let mut status = Json::Null;
         let has_happened = holds_in_time(|| {
             status = self.status();
-            is_so(&status)
+            condition(&status)
         });
         if !has_happened {
             let program = self.program();
             program.read_log();
             let log = program.lines.join("\n");
-            panic!("{} timed out waiting for {what}: {status:#}\n{log}", self.name);
+            panic!("{} timed out waiting for {description}: {status:#}\n{log}", self.name);
         }
         status
     }
@@ -270,8 +274,8 @@ impl Member {
         let seen = self.seen_lines;
         let program = self.program();
         program.read_log();
-        let is_it = |line: &&String| texts.iter().all(|text| line.contains(text));
-        let index = program.lines.iter().skip(seen).position(|line| is_it(&line))?;
+        let is_match = |line: &&String| texts.iter().all(|text| line.contains(text));
+        let index = program.lines.iter().skip(seen).position(|line| is_match(&line))?;
         let line = program.lines[seen + index].clone();
         self.seen_lines = seen + index + 1;
         Some(line)
@@ -299,8 +303,8 @@ impl Member {
 #[must_use]
 pub fn keygen(data: &Path) -> String {
     let data = data.to_str().expect("a path that is a text");
-    let ended = program::run(program::command(&["keygen", data]));
-    assert!(ended.status.success(), "{ended:?}");
-    let key = ended.out.lines().find_map(|line| line.strip_prefix("public key "));
-    key.unwrap_or_else(|| panic!("a key in {}", ended.out)).to_owned()
+    let finished = program::run(program::command(&["keygen", data]));
+    assert!(finished.status.success(), "{finished:?}");
+    let key = finished.out.lines().find_map(|line| line.strip_prefix("public key "));
+    key.unwrap_or_else(|| panic!("a key in {}", finished.out)).to_owned()
 }

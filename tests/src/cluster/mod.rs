@@ -64,7 +64,7 @@ impl Spec {
 pub struct Cluster {
     /// The nodes. The first one bootstraps the cluster, and the others join through it.
     pub members: Vec<Member>,
-    place: tempfile::TempDir,
+    directory: tempfile::TempDir,
     spec: Spec,
     planned_count: usize,
 }
@@ -77,8 +77,9 @@ impl Cluster {
     /// Panics if their directories cannot be created.
     #[must_use]
     pub fn planned(count: usize, spec: &Spec) -> Self {
-        let place = tempfile::tempdir().expect("a directory for files");
-        let mut cluster = Self { members: Vec::new(), place, spec: spec.clone(), planned_count: 0 };
+        let directory = tempfile::tempdir().expect("a directory for files");
+        let mut cluster =
+            Self { members: Vec::new(), directory, spec: spec.clone(), planned_count: 0 };
         for _ in 0..count {
             let seed = cluster.members.first().map(|seed| seed.address);
             cluster.plan(seed);
@@ -99,7 +100,7 @@ impl Cluster {
         let index = self.members.len();
         self.planned_count += 1;
         let name = format!("n{}", self.planned_count);
-        let member = Member::planned(&name, seed, self.place.path().join(&name), &self.spec);
+        let member = Member::planned(&name, seed, self.directory.path().join(&name), &self.spec);
         self.members.push(member);
         index
     }

@@ -50,12 +50,12 @@ impl Mark {
         let Some(mark) = mark.filter(|it| it.filler_len <= value.len()) else {
             return Err(format!("{} bytes that no client wrote: {start}", value.len()));
         };
-        let whole = mark.value();
-        if whole.len() != value.len() {
-            return Err(format!("{} of the {} bytes of {mark}", value.len(), whole.len()));
+        let expected = mark.value();
+        if expected.len() != value.len() {
+            return Err(format!("{} of the {} bytes of {mark}", value.len(), expected.len()));
         }
-        match value.iter().zip(&whole).position(|(found, wrote)| found != wrote) {
-            Some(at) => Err(format!("{mark}, wrong from byte {at} of {} on", whole.len())),
+        match value.iter().zip(&expected).position(|(found, written)| found != written) {
+            Some(at) => Err(format!("{mark}, wrong from byte {at} of {} on", expected.len())),
             None => Ok(mark),
         }
     }
@@ -85,17 +85,19 @@ mod tests {
     #[test]
     fn damaged_value_is_reported() {
         let mark = Mark { client: 3, sequence: 812, filler_len: 4_000 };
-        let whole = mark.value();
-        let mut torn = whole.clone();
+        let expected = mark.value();
+        let mut torn = expected.clone();
         torn[2_000..].fill(0);
         let message = Mark::read(&torn).unwrap_err();
         assert!(
             message.starts_with("write 812 of client 3 (4000 bytes), wrong from byte 20"),
             "{message}"
         );
-        let longer = [whole.as_slice(), b"x"].concat();
+        let longer = [expected.as_slice(), b"x"].concat();
         assert!(Mark::read(&longer).unwrap_err().starts_with("4012 of the 4011 bytes"));
-        for value in [&whole[..2_000], &whole[..4], b"", b"x", b"1:2:99999999999:", b"70000:1:0:"] {
+        for value in
+            [&expected[..2_000], &expected[..4], b"", b"x", b"1:2:99999999999:", b"70000:1:0:"]
+        {
             let message = Mark::read(value).unwrap_err();
             assert!(message.contains("that no client wrote"), "{message}");
         }

@@ -46,7 +46,7 @@ pub struct Options {
 
 /// How a round stops the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ending {
+enum StopMode {
     Kill,
     /// `SIGKILL`, followed by a second one during recovery.
     KillTwice,
@@ -84,16 +84,17 @@ pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<Summary, Stri
     let mut run = Run {
         options,
         rng: Rng::with_seed(options.seed),
-        began: Instant::now(),
+        started_at: Instant::now(),
         ledgers: (0..options.client_count).map(|client| Ledger::new(client, KEYS)).collect(),
         recovery: Duration::ZERO,
         summary: Summary::default(),
     };
     let (mut program, _) = run.start()?;
     for round in 1..=options.round_count {
-        let failed = |text: String| format!("round {round}: {text}");
-        let line = run.round(&mut program).map_err(|text| failed(with_log(&mut program, &text)))?;
-        say(&failed(line));
+        let with_round = |text: String| format!("round {round}: {text}");
+        let line =
+            run.round(&mut program).map_err(|text| with_round(with_log(&mut program, &text)))?;
+        say(&with_round(line));
     }
     program.signal(Signal::TERM);
     let status = program.wait();
@@ -109,7 +110,7 @@ pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<Summary, Stri
 struct Run<'a> {
     options: &'a Options,
     rng: Rng,
-    began: Instant,
+    started_at: Instant,
     ledgers: Vec<Ledger>,
     /// The duration of the last recovery.
     recovery: Duration,
@@ -122,7 +123,7 @@ impl Run<'_> {
         let started = Instant::now();
         let mut program = self.launch();
         program.wait_until_ready()?;
-        let key_count = self.first_answer(&program).map_err(|it| with_log(&mut program, &it))?;
+        let key_count = self.await_key_count(&program).map_err(|it| with_log(&mut program, &it))?;
         self.recovery = started.elapsed();
         self.summary.recovery_max = self.summary.recovery_max.max(self.recovery);
         Ok((program, key_count))
@@ -139,12 +140,12 @@ impl Run<'_> {
         Program::launch(command, &arguments)
     }
 
-    fn first_answer(&self, program: &Program) -> Result<u64, String> {
+    fn await_key_count(&self, program: &Program) -> Result<u64, String> {
         let deadline = Instant::now() + DEADLINE;
         loop {
             let answer = Client::try_connect(program.address)
                 .map_err(|error| error.to_string())
-                .and_then(|mut it| ask(&mut it, &[b"DBSIZE".to_vec()]));
+                .and_then(|mut it| request(&mut it, &[b"DBSIZE".to_vec()]));
             match answer {
                 Ok(Value::Integer(count)) if count >= 0 => return Ok(count.unsigned_abs()),
                 other if Instant::now() > deadline => return Err(format!("no answer: {other:?}")),
@@ -156,56 +157,56 @@ impl Run<'_> {
     /// Runs one round: load, stop, restart, and verification of all keys. The node is running
     /// afterwards.
     fn round(&mut self, program: &mut Program) -> Result<String, String> {
-        let ending = match self.rng.u8(..10) {
-            0 => Ending::Terminate,
-            1 | 2 => Ending::KillTwice,
-            _ => Ending::Kill,
+        let stop_mode = match self.rng.u8(..10) {
+            0 => StopMode::Terminate,
+            1 | 2 => StopMode::KillTwice,
+            _ => StopMode::Kill,
         };
-        let loaded = Duration::from_millis(self.rng.u64(LOAD_MILLIS));
-        let acknowledged_count = self.load(program, ending, loaded)?;
+        let load_time = Duration::from_millis(self.rng.u64(LOAD_MILLIS));
+        let acknowledged_count = self.load(program, stop_mode, load_time)?;
         let status = program.wait();
-        if ending == Ending::Terminate && !status.success() {
+        if stop_mode == StopMode::Terminate && !status.success() {
             return Err(format!("graceful shutdown exited with {status}"));
         }
-        if ending == Ending::KillTwice {
+        if stop_mode == StopMode::KillTwice {
             let mut second = self.launch();
             let recovery_nanos = u64::try_from(self.recovery.as_nanos()).unwrap_or(u64::MAX);
             std::thread::sleep(Duration::from_nanos(self.rng.u64(..=recovery_nanos)));
             second.signal(Signal::KILL);
             second.wait();
         }
-        self.summary.kill_count += match ending {
-            Ending::Kill => 1,
-            Ending::KillTwice => 2,
-            Ending::Terminate => 0,
+        self.summary.kill_count += match stop_mode {
+            StopMode::Kill => 1,
+            StopMode::KillTwice => 2,
+            StopMode::Terminate => 0,
         };
-        let counted;
-        (*program, counted) = self.start()?;
+        let reported_count;
+        (*program, reported_count) = self.start()?;
         let verified = self.verify(program)?;
-        check_count(counted, &verified)?;
+        check_count(reported_count, &verified)?;
         self.summary.round_count += 1;
         self.summary.acknowledged_count += acknowledged_count;
         self.summary.verified.add(&verified);
         Ok(format!(
-            "{ending} after {loaded:.0?}: {acknowledged_count} writes acknowledged, {} not ({} \
+            "{stop_mode} after {load_time:.0?}: {acknowledged_count} writes acknowledged, {} not ({} \
              kept); answered {:.1?} after its start; {} keys verified",
             verified.unanswered_count, verified.kept_count, self.recovery, verified.key_count,
         ))
     }
 
-    /// Runs the writers for `loaded`, stops the node, and waits until all writers are disconnected.
+    /// Runs the writers for `load_time`, stops the node, and waits until all writers are disconnected.
     /// Returns the number of acknowledged writes.
     fn load(
         &mut self,
         program: &Program,
-        ending: Ending,
-        loaded: Duration,
+        stop_mode: StopMode,
+        load_time: Duration,
     ) -> Result<usize, String> {
         let load = Load {
             address: program.address,
             client_count: self.options.client_count,
-            began: self.began,
-            is_ending: AtomicBool::new(false),
+            started_at: self.started_at,
+            is_stopping: AtomicBool::new(false),
         };
         let rng = &mut self.rng;
         let outcomes: Vec<Result<Written, String>> = std::thread::scope(|scope| {
@@ -217,14 +218,14 @@ impl Run<'_> {
                     scope.spawn(move || write_until_cut(load, ledger, rng))
                 })
                 .collect();
-            std::thread::sleep(loaded);
-            load.is_ending.store(true, Ordering::Release);
-            let is_in_order = ending == Ending::Terminate;
-            program.signal(if is_in_order { Signal::TERM } else { Signal::KILL });
-            let broken = || Err("a writer panicked; see the output above".to_owned());
-            threads.into_iter().map(|it| it.join().unwrap_or_else(|_| broken())).collect()
+            std::thread::sleep(load_time);
+            load.is_stopping.store(true, Ordering::Release);
+            let is_graceful = stop_mode == StopMode::Terminate;
+            program.signal(if is_graceful { Signal::TERM } else { Signal::KILL });
+            let panicked = || Err("a writer panicked; see the output above".to_owned());
+            threads.into_iter().map(|it| it.join().unwrap_or_else(|_| panicked())).collect()
         });
-        let now = self.began.elapsed();
+        let now = self.started_at.elapsed();
         let mut acknowledged_count = 0;
         for outcome in outcomes {
             let written = outcome?;
@@ -242,15 +243,15 @@ impl Run<'_> {
         let connection = Client::try_connect(program.address);
         let mut connection = connection.map_err(|error| format!("cannot connect: {error}"))?;
         for ledger in &mut self.ledgers {
-            let from = self.began.elapsed();
+            let from = self.started_at.elapsed();
             let values = read_all(&mut connection, ledger)?;
-            verified.add(&ledger.verify(&values, Span { from, to: self.began.elapsed() })?);
+            verified.add(&ledger.verify(&values, Span { from, to: self.started_at.elapsed() })?);
         }
         Ok(verified)
     }
 }
 
-impl std::fmt::Display for Ending {
+impl std::fmt::Display for StopMode {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Kill => "killed",
@@ -264,9 +265,9 @@ fn read_all(connection: &mut Client, ledger: &Ledger) -> Result<Vec<Option<Vec<u
     let keys: Vec<usize> = (0..ledger.keys().count()).collect();
     let mut values = Vec::with_capacity(keys.len());
     for batch in keys.chunks(BATCH_LEN) {
-        let mut words = vec![b"MGET".to_vec()];
-        words.extend(batch.iter().map(|&key| key_name(ledger.client(), key)));
-        match ask(connection, &words)? {
+        let mut args = vec![b"MGET".to_vec()];
+        args.extend(batch.iter().map(|&key| key_name(ledger.client(), key)));
+        match request(connection, &args)? {
             Value::Array(found) if found.len() == batch.len() => {
                 for value in found {
                     values.push(match value {
@@ -282,12 +283,12 @@ fn read_all(connection: &mut Client, ledger: &Ledger) -> Result<Vec<Option<Vec<u
     Ok(values)
 }
 
-fn ask(connection: &mut Client, words: &[Vec<u8>]) -> Result<Value, String> {
+fn request(connection: &mut Client, args: &[Vec<u8>]) -> Result<Value, String> {
     use std::io::Write;
-    let name = || String::from_utf8_lossy(&words[0]).into_owned();
+    let name = || String::from_utf8_lossy(&args[0]).into_owned();
     connection
         .stream()
-        .write_all(&encode(words))
+        .write_all(&encode(args))
         .map_err(|error| format!("{} cannot be sent: {error}", name()))?;
     let reply = connection.try_reply_bytes();
     reply.map(|it| client::value(&it)).map_err(|end| format!("{}: {end:?}", name()))
@@ -295,20 +296,24 @@ fn ask(connection: &mut Client, words: &[Vec<u8>]) -> Result<Value, String> {
 
 /// Checks the node's key count. The count was taken before the keys were read, so keys may have
 /// expired in between. Expired keys are counted until they are collected.
-fn check_count(counted: u64, verified: &Verified) -> Result<(), String> {
+fn check_count(reported_count: u64, verified: &Verified) -> Result<(), String> {
     let range = verified.lasting_count as u64..=verified.counted_max as u64;
-    if range.contains(&counted) {
+    if range.contains(&reported_count) {
         return Ok(());
     }
-    Err(format!("DBSIZE is {counted}, but there are {} to {} keys", range.start(), range.end()))
+    Err(format!(
+        "DBSIZE is {reported_count}, but there are {} to {} keys",
+        range.start(),
+        range.end()
+    ))
 }
 
 /// Appends the tail of the node's log to an error message.
 fn with_log(program: &mut Program, text: &str) -> String {
     let ended = program.ended().map_or_else(String::new, |status| format!(" (exited: {status})"));
     program.read_log();
-    let shown = program.lines.len().saturating_sub(LOG_LINES_SHOWN);
-    let lines = program.lines[shown..].join("\n    ");
+    let first_line = program.lines.len().saturating_sub(LOG_LINES_SHOWN);
+    let lines = program.lines[first_line..].join("\n    ");
     format!("{text}\n  end of the node's log{ended}:\n    {lines}")
 }
 

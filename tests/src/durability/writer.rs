@@ -24,9 +24,9 @@ pub struct Load {
     /// Number of clients.
     pub client_count: u16,
     /// Start of the run.
-    pub began: Instant,
+    pub started_at: Instant,
     /// Set before the node is stopped. From then on, a disconnection is not a failure.
-    pub is_ending: AtomicBool,
+    pub is_stopping: AtomicBool,
 }
 
 /// A write of another client that this client observed.
@@ -66,30 +66,30 @@ pub fn write_until_cut(load: &Load, ledger: &mut Ledger, mut rng: Rng) -> Result
     let mut written = Written::default();
     let mut connection = match Client::try_connect(load.address) {
         Ok(connection) => connection,
-        Err(_) if load.is_ending.load(Ordering::Acquire) => return Ok(written),
+        Err(_) if load.is_stopping.load(Ordering::Acquire) => return Ok(written),
         Err(error) => return Err(format!("cannot connect to {}: {error}", load.address)),
     };
     loop {
-        let (requests, asked) = pipeline(load, ledger, &mut rng);
+        let (requests, outstanding) = pipeline(load, ledger, &mut rng);
         if connection.stream().write_all(&requests).is_err() {
-            return cut_off(load, written, "stopped reading");
+            return on_disconnect(load, written, "stopped reading");
         }
-        for asked in asked {
+        for outstanding in outstanding {
             let Ok(bytes) = connection.try_reply_bytes() else {
-                return cut_off(load, written, "stopped replying");
+                return on_disconnect(load, written, "stopped replying");
             };
             let reply = crate::client::value(&bytes);
             if let Value::Error(text) = &reply {
                 // The outcome of this write and of all later ones is unknown.
-                return cut_off(
+                return on_disconnect(
                     load,
                     written,
                     &format!("replied with an error: {}", text.escape_ascii()),
                 );
             }
-            match asked {
+            match outstanding {
                 Outstanding::Write => {
-                    ledger.answer(&reply, load.began.elapsed())?;
+                    ledger.answer(&reply, load.started_at.elapsed())?;
                     written.acknowledged_count += 1;
                 }
                 Outstanding::Read { client, key } => {
@@ -102,20 +102,20 @@ pub fn write_until_cut(load: &Load, ledger: &mut Ledger, mut rng: Rng) -> Result
 
 fn pipeline(load: &Load, ledger: &mut Ledger, rng: &mut Rng) -> (Vec<u8>, Vec<Outstanding>) {
     let mut requests = Vec::new();
-    let mut asked = Vec::new();
+    let mut outstanding = Vec::new();
     for _ in 0..rng.usize(1..=PIPELINE_LEN_MAX) {
         let client = rng.u16(..load.client_count);
         if client != ledger.client() && rng.u8(..10) == 0 {
             let key = rng.usize(..ledger.keys().text_count);
             requests.extend(encode(&[b"GET", key_name(client, key).as_slice()]));
-            asked.push(Outstanding::Read { client, key });
+            outstanding.push(Outstanding::Read { client, key });
         } else {
             let (key, write_op) = draw(rng, ledger.keys());
-            requests.extend(ledger.send(key, write_op, load.began.elapsed()));
-            asked.push(Outstanding::Write);
+            requests.extend(ledger.send(key, write_op, load.started_at.elapsed()));
+            outstanding.push(Outstanding::Write);
         }
     }
-    (requests, asked)
+    (requests, outstanding)
 }
 
 /// Checks the reply to a `GET` of another client's key, and returns the write that it contains.
@@ -126,15 +126,15 @@ fn check_read(client: u16, key: usize, reply: &Value) -> Result<Option<Seen>, St
         Value::Bulk(value) => match Mark::read(value) {
             Ok(mark) if mark.client == client => Ok(Some(Seen { key, mark })),
             Ok(mark) => Err(format!("{}: was read as {mark}", name())),
-            Err(wrong) => Err(format!("{}: was read as {wrong}", name())),
+            Err(error) => Err(format!("{}: was read as {error}", name())),
         },
         other => Err(format!("{}: GET was answered with {other:?}", name())),
     }
 }
 
-fn cut_off(load: &Load, written: Written, how: &str) -> Result<Written, String> {
-    if load.is_ending.load(Ordering::Acquire) {
+fn on_disconnect(load: &Load, written: Written, symptom: &str) -> Result<Written, String> {
+    if load.is_stopping.load(Ordering::Acquire) {
         return Ok(written);
     }
-    Err(format!("the node unexpectedly {how}"))
+    Err(format!("the node unexpectedly {symptom}"))
 }

@@ -48,9 +48,9 @@ pub struct Options {
 
 /// A network profile: its name, the node that clients query, and the link conditions by sender and
 /// receiver.
-type Case = (&'static str, usize, fn(usize, usize) -> Conditions);
+type Profile = (&'static str, usize, fn(usize, usize) -> Conditions);
 
-const CASES: [Case; 11] = [
+const PROFILES: [Profile; 11] = [
     ("undisturbed", A, |_, _| Conditions::default()),
     ("round trips of 10 ms", A, |_, _| Conditions::delayed(5)),
     ("10 ms, and up to 20 ms of jitter each way", A, |_, _| Conditions {
@@ -64,13 +64,13 @@ const CASES: [Case; 11] = [
         bits_per_second: Some(1_000_000),
         ..Conditions::delayed(5)
     }),
-    ("another node is 80 ms away", A, far),
-    ("this node is 80 ms away", C, far),
+    ("another node is 80 ms away", A, distant_node),
+    ("this node is 80 ms away", C, distant_node),
     ("one-way cut to one other node", A, |from, to| cut_if((from, to) == (A, C))),
     ("one-way cut to both others", A, |from, _| cut_if(from == A)),
 ];
 
-fn far(from: usize, to: usize) -> Conditions {
+fn distant_node(from: usize, to: usize) -> Conditions {
     Conditions::delayed(if from == C || to == C { 40 } else { 0 })
 }
 
@@ -104,41 +104,43 @@ pub fn run(
         "| network | | `{}` |\n|---|---|---:|---:|---:|---:|",
         LEVELS.join("` | `")
     ));
-    let (mut numbers, mut done_count, mut fewest) = (0.., 0, usize::MAX);
-    for (name, asked, conditions) in CASES.iter().filter(|it| it.0.contains(&options.only)) {
+    let (mut numbers, mut done_count, mut samples_min) = (0.., 0, usize::MAX);
+    for (name, target, conditions) in PROFILES.iter().filter(|it| it.0.contains(&options.only)) {
         cluster.wait_until_healthy();
         cluster.wait_until_ready();
-        let endpoint = cluster.members[*asked].endpoint();
+        let endpoint = cluster.members[*target].endpoint();
         let levels = LEVELS.iter().flat_map(|level| [level; CLIENTS_PER_LEVEL]);
-        let asker =
+        let measurer =
             |(level, number)| MeasuringClient::new(&endpoint, level, number, options, rng.fork());
-        let mut askers: Vec<MeasuringClient> =
-            levels.copied().zip(&mut numbers).map(asker).collect();
+        let mut measurers: Vec<MeasuringClient> =
+            levels.copied().zip(&mut numbers).map(measurer).collect();
         network.set_all(conditions);
         let ends_at = Instant::now() + options.duration;
-        let is_over = || Instant::now() > ends_at || interrupted.load(Ordering::Relaxed);
-        each(&mut askers, |asker| asker.work(&is_over)).map_err(|it| format!("{name}: {it}"))?;
+        let should_stop = || Instant::now() > ends_at || interrupted.load(Ordering::Relaxed);
+        run_concurrently(&mut measurers, |measurer| measurer.work(&should_stop))
+            .map_err(|it| format!("{name}: {it}"))?;
         if interrupted.load(Ordering::Relaxed) {
             return Err("interrupted".to_owned());
         }
         network.heal();
         let other = cluster.members[1].endpoint();
-        each(&mut askers, |asker| asker.verify(&other)).map_err(|it| format!("{name}: {it}"))?;
-        done_count += askers.iter().map(MeasuringClient::written_count).sum::<usize>();
+        run_concurrently(&mut measurers, |measurer| measurer.verify(&other))
+            .map_err(|it| format!("{name}: {it}"))?;
+        done_count += measurers.iter().map(MeasuringClient::written_count).sum::<usize>();
         for (index, command) in COMMANDS.iter().enumerate() {
-            let cells = askers.chunks(CLIENTS_PER_LEVEL).map(|it| Cell::of(it, index));
+            let cells = measurers.chunks(CLIENTS_PER_LEVEL).map(|it| Cell::of(it, index));
             let cells: Vec<Cell> = cells.collect();
-            fewest = cells.iter().map(Cell::count).fold(fewest, usize::min);
+            samples_min = cells.iter().map(Cell::count).fold(samples_min, usize::min);
             let cells: Vec<String> = cells.iter().map(Cell::text).collect();
             let name = if index == 0 { name } else { "" };
             print_line(&format!("| {name} | `{command}` | {} |", cells.join(" | ")));
         }
     }
-    if fewest == usize::MAX {
+    if samples_min == usize::MAX {
         return Err(format!("no network has `{}` in its name", options.only));
     }
     print_line(&format!(
-        "\nMilliseconds, p50 / p99 of the requests that succeeded; at least {fewest} requests in each cell.\n\
+        "\nMilliseconds, p50 / p99 of the requests that succeeded; at least {samples_min} requests in each cell.\n\
          {} packets were lost. {done_count} writes were acknowledged, and all of them are there.",
         network.lost_count()
     ));
@@ -146,12 +148,12 @@ pub fn run(
 }
 
 /// Runs `work` for all clients concurrently.
-fn each(
-    askers: &mut [MeasuringClient],
+fn run_concurrently(
+    measurers: &mut [MeasuringClient],
     work: impl Fn(&mut MeasuringClient) -> Result<(), String> + Sync,
 ) -> Result<(), String> {
     std::thread::scope(|scope| {
-        let threads: Vec<_> = askers.iter_mut().map(|it| scope.spawn(|| work(it))).collect();
+        let threads: Vec<_> = measurers.iter_mut().map(|it| scope.spawn(|| work(it))).collect();
         threads.into_iter().try_for_each(|it| it.join().expect("a client does not panic"))
     })
 }
@@ -165,8 +167,8 @@ struct Cell {
 }
 
 impl Cell {
-    fn of(askers: &[MeasuringClient], command: usize) -> Self {
-        let cells = || askers.iter().map(|asker| &asker.cells[command]);
+    fn of(measurers: &[MeasuringClient], command: usize) -> Self {
+        let cells = || measurers.iter().map(|measurer| &measurer.cells[command]);
         let mut times: Vec<_> = cells().flat_map(|cell| &cell.times).copied().collect();
         times.sort_unstable();
         Self { times, failed_count: cells().map(|cell| cell.failed_count).sum() }
@@ -225,11 +227,11 @@ impl MeasuringClient {
         format!("{}:count", self.key_model.key_name(index))
     }
 
-    fn work(&mut self, is_over: &(impl Fn() -> bool + Sync)) -> Result<(), String> {
+    fn work(&mut self, should_stop: &(impl Fn() -> bool + Sync)) -> Result<(), String> {
         for step in [Self::set, Self::get, Self::increment].iter().cycle() {
             // Add jitter, or all clients would send their requests at the same moments.
             let next_at = Instant::now() + PACE + PACE.mul_f64(self.rng.f64() / 2.0);
-            if is_over() {
+            if should_stop() {
                 break;
             }
             step(self)?;
@@ -238,13 +240,13 @@ impl MeasuringClient {
         Ok(())
     }
 
-    fn timed(&mut self, words: &[&[u8]]) -> CallOutcome {
-        let command = COMMANDS.iter().position(|it| it.as_bytes() == words[0]);
+    fn timed(&mut self, args: &[&[u8]]) -> CallOutcome {
+        let command = COMMANDS.iter().position(|it| it.as_bytes() == args[0]);
         let cell = &mut self.cells[command.expect("the table has the command")];
-        let asked_at = Instant::now();
-        let outcome = self.caller.ask(words);
+        let sent_at = Instant::now();
+        let outcome = self.caller.ask(args);
         match outcome {
-            CallOutcome::Value(_) => cell.times.push(asked_at.elapsed()),
+            CallOutcome::Value(_) => cell.times.push(sent_at.elapsed()),
             CallOutcome::Refused(_) | CallOutcome::Unknown(_) => cell.failed_count += 1,
         }
         outcome
@@ -315,11 +317,11 @@ impl MeasuringClient {
 
 /// Reads a key, retrying until the links have recovered.
 fn read(caller: &mut Caller, name: &str) -> Result<Value, String> {
-    let began_at = Instant::now();
+    let started_at = Instant::now();
     loop {
         match caller.ask(&["GET", name]) {
             CallOutcome::Value(reply) => return Ok(reply),
-            _ if began_at.elapsed() < RECOVERY_TIMEOUT => std::thread::sleep(PACE),
+            _ if started_at.elapsed() < RECOVERY_TIMEOUT => std::thread::sleep(PACE),
             failure => return Err(format!("{name} cannot be read: {failure:?}")),
         }
     }

@@ -16,7 +16,7 @@ use fastrand::Rng;
 /// with a full buffer.
 const QUEUE_MAX: Duration = Duration::from_millis(100);
 /// Extra delay of a packet that is held back.
-const HELD_FOR: Duration = Duration::from_millis(5);
+const REORDER_DELAY: Duration = Duration::from_millis(5);
 
 /// The impairments of a link. The default has none.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -80,7 +80,7 @@ impl Link {
         }
         let arrives_at = self.arrives_at.max(sent_at + delay + jitter.mul_f64(self.rng.f64()));
         if self.rng.f64() < reordering {
-            return Some(arrives_at + HELD_FOR);
+            return Some(arrives_at + REORDER_DELAY);
         }
         self.arrives_at = arrives_at;
         Some(arrives_at)

@@ -78,8 +78,8 @@ impl Network {
     ///
     /// Returns an error if `ip` fails.
     pub fn place(&mut self, member: &mut Member, place: usize) -> Result<(), String> {
-        let words = ["ip", "netns", "exec", &self.namespaces.0[place]];
-        member.wrapper.splice(..0, words.map(str::to_owned));
+        let prefix = ["ip", "netns", "exec", &self.namespaces.0[place]];
+        member.wrapper.splice(..0, prefix.map(str::to_owned));
         let last = u8::try_from(4 * place + 2).expect("there are few places");
         member.host = Ipv4Addr::new(10, 213, self.subnet, last).into();
         // From the node's point of view, its clients are on another machine.

@@ -18,7 +18,7 @@ use super::link::{Conditions, Link};
 #[derive(Debug)]
 pub(super) struct Relay {
     devices: Vec<Iface>,
-    began_at: Instant,
+    started_at: Instant,
     state: Mutex<State>,
 }
 
@@ -42,14 +42,15 @@ impl Relay {
         let (count, mut rng) = (devices.len(), Rng::with_seed(seed));
         let links = (0..count).map(|_| (0..count).map(|_| Link::new(rng.fork())).collect());
         let state = State { links: links.collect(), addresses: vec![None; count], lost_count: 0 };
-        let relay = Arc::new(Self { devices, began_at: Instant::now(), state: Mutex::new(state) });
+        let relay =
+            Arc::new(Self { devices, started_at: Instant::now(), state: Mutex::new(state) });
         let (sender, receiver) = channel();
         for place in 0..count {
             let (relay, sender) = (Arc::clone(&relay), sender.clone());
             std::thread::spawn(move || relay.read(place, &sender));
         }
-        let keeper = Arc::clone(&relay);
-        std::thread::spawn(move || keeper.keep(&receiver));
+        let delayer = Arc::clone(&relay);
+        std::thread::spawn(move || delayer.run_delay_queue(&receiver));
         relay
     }
 
@@ -69,31 +70,31 @@ impl Relay {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn read(&self, from: usize, keeper: &Sender<Packet>) {
+    fn read(&self, from: usize, delayer: &Sender<Packet>) {
         let mut buffer = [0; 2_048];
         while let Ok(len) = self.devices[from].recv(&mut buffer) {
-            let (bytes, now) = (&buffer[..len], self.began_at.elapsed());
+            let (bytes, now) = (&buffer[..len], self.started_at.elapsed());
             let Some((to, due_at)) = self.state().pass(from, bytes, now) else { continue };
             if due_at <= now {
                 self.deliver(to, bytes);
-            } else if keeper.send(Packet { due_at, to, bytes: bytes.to_vec() }).is_err() {
+            } else if delayer.send(Packet { due_at, to, bytes: bytes.to_vec() }).is_err() {
                 return;
             }
         }
     }
 
-    fn keep(&self, packets: &Receiver<Packet>) {
+    fn run_delay_queue(&self, packets: &Receiver<Packet>) {
         // The sequence number preserves the order of packets that are due at the same time.
-        let mut kept = BTreeMap::<(Duration, u64), Packet>::new();
+        let mut delayed = BTreeMap::<(Duration, u64), Packet>::new();
         for number in 0.. {
-            let now = self.began_at.elapsed();
-            while let Some(first) = kept.first_entry().filter(|it| it.get().due_at <= now) {
+            let now = self.started_at.elapsed();
+            while let Some(first) = delayed.first_entry().filter(|it| it.get().due_at <= now) {
                 let packet = first.remove();
                 self.deliver(packet.to, &packet.bytes);
             }
-            let next_at = kept.values().next().map_or(Duration::MAX, |it| it.due_at);
-            match packets.recv_timeout(next_at.saturating_sub(self.began_at.elapsed())) {
-                Ok(packet) => drop(kept.insert((packet.due_at, number), packet)),
+            let next_at = delayed.values().next().map_or(Duration::MAX, |it| it.due_at);
+            match packets.recv_timeout(next_at.saturating_sub(self.started_at.elapsed())) {
+                Ok(packet) => drop(delayed.insert((packet.due_at, number), packet)),
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }

@@ -92,7 +92,7 @@ const FORMAT: u8 = 1;
 const HEADER_BYTES: usize = 16;
 const UNSIGNED_BYTES: usize = HEADER_BYTES + 8 + 8;
 const SIGNED_BYTES: usize = HEADER_BYTES + KEY_BYTES + 8 + 8;
-const CHECK_AT: usize = UNSIGNED_BYTES - 8;
+const CHECKSUM_OFFSET: usize = UNSIGNED_BYTES - 8;
 /// Maximum number of tracked senders. It equals the maximum size of the membership list.
 const SENDERS_MAX: usize = 10_000;
 const CONTEXT: &str = "gridkv 1 datagram";
@@ -184,14 +184,14 @@ pub struct Arrival {
 /// Signs and verifies the datagrams of one node.
 #[derive(Debug)]
 pub struct DatagramSeal {
-    sequence_next: u64,
+    next_sequence: u64,
     /// Senders with a verified signature, and a verified certificate if they need one.
     senders: BTreeMap<PublicKey, KnownSender>,
     /// Addresses of the members in the topology.
     members: BTreeSet<(MemberId, SocketAddr)>,
     budget: Budget,
-    budget_of_members: Budget,
-    budget_of_unknown: Budget,
+    member_budget: Budget,
+    unknown_budget: Budget,
     stats: DatagramStats,
 }
 
@@ -209,7 +209,7 @@ struct KnownSender {
 
 impl KnownSender {
     /// Returns true if all datagrams accepted from the sender are too old to be replayed.
-    fn is_silent(&self, wall: WallTime) -> bool {
+    fn is_idle(&self, wall: WallTime) -> bool {
         wall.saturating_since(self.heard_at) > 2 * CLOCK_DIFFERENCE_MAX
     }
 }
@@ -224,12 +224,12 @@ impl DatagramSeal {
     pub fn new(run: u64) -> Self {
         assert!(run <= WallTime::MAX.as_millis());
         Self {
-            sequence_next: run << 16,
+            next_sequence: run << 16,
             senders: BTreeMap::new(),
             members: BTreeSet::new(),
             budget: Budget::default(),
-            budget_of_members: Budget::default(),
-            budget_of_unknown: Budget::default(),
+            member_budget: Budget::default(),
+            unknown_budget: Budget::default(),
             stats: DatagramStats::default(),
         }
     }
@@ -271,12 +271,12 @@ impl DatagramSeal {
         bytes.extend(tag(local).to_le_bytes());
         if local.security.is_signing() {
             bytes.extend(local.identity.public().0);
-            bytes.extend(self.sequence_next.to_le_bytes());
+            bytes.extend(self.next_sequence.to_le_bytes());
             bytes.extend(wall.as_millis().to_le_bytes());
             bytes.extend(local.security.certificate().iter().flat_map(Certificate::to_bytes));
             let signature = local.identity.sign(&digest(local, &bytes, payload));
             bytes.extend(signature);
-            self.sequence_next += 1;
+            self.next_sequence += 1;
         } else {
             bytes.extend(local.identity.id().0.to_le_bytes());
             bytes.extend(check(&bytes, payload).to_le_bytes());
@@ -297,7 +297,7 @@ impl DatagramSeal {
         arrival: Arrival,
         bytes: &'a [u8],
     ) -> Result<(Sender, &'a [u8]), DatagramError> {
-        let opened = self.open_any(local, arrival, bytes);
+        let opened = self.open_uncounted(local, arrival, bytes);
         let counter = match opened {
             Ok(_) => &mut self.stats.accepted,
             Err(DatagramError::Malformed) => &mut self.stats.malformed,
@@ -312,14 +312,14 @@ impl DatagramSeal {
         opened
     }
 
-    fn open_any<'a>(
+    fn open_uncounted<'a>(
         &mut self,
         local: &Local,
         arrival: Arrival,
         bytes: &'a [u8],
     ) -> Result<(Sender, &'a [u8]), DatagramError> {
-        let (mode, tag_found, rest) = read_header(bytes).ok_or(DatagramError::Malformed)?;
-        if tag_found != tag(local) {
+        let (mode, received_tag, rest) = read_header(bytes).ok_or(DatagramError::Malformed)?;
+        if received_tag != tag(local) {
             return Err(DatagramError::Foreign);
         }
         match &local.security {
@@ -347,7 +347,7 @@ impl DatagramSeal {
             return Err(DatagramError::Skewed);
         }
         let sender = self.senders.get(&key);
-        let takes_certificate = match trust {
+        let needs_certificate = match trust {
             // The node's own key need not be in its list.
             Trust::Keys(_) if key == local.identity.public() => false,
             Trust::Keys(_) => {
@@ -358,22 +358,22 @@ impl DatagramSeal {
             }
             Trust::ClusterKeys { .. } => !sender.is_some_and(|it| it.is_certified),
         };
-        if sender.is_some_and(|it| !it.is_silent(wall) && !it.window.is_new(sequence)) {
+        if sender.is_some_and(|it| !it.is_idle(wall) && !it.window.is_new(sequence)) {
             return Err(DatagramError::Replayed);
         }
-        if takes_certificate {
+        if needs_certificate {
             if certificate.is_none() {
                 return Err(DatagramError::Untrusted);
             }
             self.spend(key, arrival)?;
-            let judged = trust.verify_peer(key, certificate, &local.cluster);
-            judged.map_err(|_| DatagramError::Untrusted)?;
+            let verdict = trust.verify_peer(key, certificate, &local.cluster);
+            verdict.map_err(|_| DatagramError::Untrusted)?;
         }
         self.spend(key, arrival)?;
         if !key.has_signed(&digest(local, signed.covered, signed.payload), &signed.signature) {
             return Err(DatagramError::Forged);
         }
-        self.remember(key, sequence, arrival)
+        self.record_sender(key, sequence, arrival)
     }
 
     /// Charges one verification to the budgets before it is performed.
@@ -382,16 +382,16 @@ impl DatagramSeal {
         let is_member = self.members.contains(&(key.id(), from));
         let share = match self.senders.get_mut(&key) {
             Some(sender) if is_member || sender.address == from => &mut sender.budget,
-            None if is_member => &mut self.budget_of_members,
-            _ => &mut self.budget_of_unknown,
+            None if is_member => &mut self.member_budget,
+            _ => &mut self.unknown_budget,
         };
-        let may = share.spend(wall, VERIFICATIONS_PER_SENDER)
+        let is_allowed = share.spend(wall, VERIFICATIONS_PER_SENDER)
             && self.budget.spend(wall, VERIFICATIONS_PER_SECOND);
-        if may { Ok(()) } else { Err(DatagramError::Throttled) }
+        if is_allowed { Ok(()) } else { Err(DatagramError::Throttled) }
     }
 
     /// Records the sequence number after the signature has been verified.
-    fn remember(
+    fn record_sender(
         &mut self,
         key: PublicKey,
         sequence: u64,
@@ -401,7 +401,7 @@ impl DatagramSeal {
             if sender.window.is_new(sequence) {
                 sender.window.mark(sequence);
             } else {
-                assert!(sender.is_silent(wall), "only an idle sender's window is reset");
+                assert!(sender.is_idle(wall), "only an idle sender's window is reset");
                 sender.window = Window::restarted_at(sequence);
             }
             sender.heard_at = sender.heard_at.max(wall);
@@ -410,7 +410,7 @@ impl DatagramSeal {
             return Ok(());
         }
         if self.senders.len() >= SENDERS_MAX {
-            self.senders.retain(|_, sender| !sender.is_silent(wall));
+            self.senders.retain(|_, sender| !sender.is_idle(wall));
         }
         if self.senders.len() >= SENDERS_MAX {
             return Err(DatagramError::Throttled);
@@ -473,8 +473,8 @@ fn open_unsigned<'a>(
 ) -> Result<(Sender, &'a [u8]), DatagramError> {
     let mut rest = after_header;
     let mut number = || take(&mut rest).map(u64::from_le_bytes).ok_or(DatagramError::Malformed);
-    let (_claimed, check_found) = (number()?, number()?);
-    if check(&bytes[..CHECK_AT], rest) != check_found {
+    let (_claimed, received_checksum) = (number()?, number()?);
+    if check(&bytes[..CHECKSUM_OFFSET], rest) != received_checksum {
         return Err(DatagramError::Malformed);
     }
     Ok((Sender::Unproven, rest))

@@ -104,11 +104,11 @@ proptest! {
         for (_, receiver) in pairs() {
             prop_assert_eq!(first_heard(&receiver, &bytes), Err(DatagramError::Malformed));
         }
-        let mut begun = [&MAGIC[..], &[FORMAT, mode, 0, 0]].concat();
-        begun.extend(xxh3_64(b"blue").to_le_bytes());
-        begun.append(&mut bytes);
+        let mut prefixed = [&MAGIC[..], &[FORMAT, mode, 0, 0]].concat();
+        prefixed.extend(xxh3_64(b"blue").to_le_bytes());
+        prefixed.append(&mut bytes);
         for (_, receiver) in pairs() {
-            prop_assert!(first_heard(&receiver, &begun).is_err());
+            prop_assert!(first_heard(&receiver, &prefixed).is_err());
         }
     }
 }
@@ -159,11 +159,11 @@ fn replay_window_survives_restarts_and_clock_resets() {
     assert_eq!(receiving.open(&receiver, from_home(WALL), &old[8]), Err(DatagramError::Replayed));
     let mut back = DatagramSeal::new(RUN - 10_000);
     let silence = 2 * CLOCK_DIFFERENCE_MAX;
-    for (wall, is_heard) in
+    for (wall, is_accepted) in
         [(WALL, false), (WALL + silence, false), (WALL + silence + Duration::from_millis(1), true)]
     {
         let bytes = back.seal(&sender, wall, PAYLOAD);
-        assert_eq!(receiving.open(&receiver, from_home(wall), &bytes).is_ok(), is_heard);
+        assert_eq!(receiving.open(&receiver, from_home(wall), &bytes).is_ok(), is_accepted);
         // By then the previously accepted datagrams are too old.
         assert!(receiving.open(&receiver, from_home(wall), &later).is_err());
     }
@@ -174,11 +174,11 @@ fn clock_offset_limit_is_enforced() {
     let (sender, receiver) = (listed(1, &[2]), listed(2, &[1]));
     let bytes = sent(&sender);
     let (edge, over) = (CLOCK_DIFFERENCE_MAX, CLOCK_DIFFERENCE_MAX + Duration::from_millis(1));
-    for (wall, is_heard) in
+    for (wall, is_accepted) in
         [(WALL + edge, true), (WALL - edge, true), (WALL + over, false), (WALL - over, false)]
     {
         let opened = DatagramSeal::new(RUN).open(&receiver, from_home(wall), &bytes).map(|_| ());
-        assert_eq!(opened, if is_heard { Ok(()) } else { Err(DatagramError::Skewed) });
+        assert_eq!(opened, if is_accepted { Ok(()) } else { Err(DatagramError::Skewed) });
     }
 }
 
@@ -325,9 +325,9 @@ fn senders_address_is_that_of_its_last_datagram() {
         assert!(receiving.open(&receiver, arrival, &bytes).is_ok());
     }
     // Both were charged to the budget for unknown sources.
-    assert!(receiving.budget_of_unknown.spend(WALL, 3));
-    assert!(!receiving.budget_of_unknown.spend(WALL, 3));
+    assert!(receiving.unknown_budget.spend(WALL, 3));
+    assert!(!receiving.unknown_budget.spend(WALL, 3));
     let bytes = sending.seal(&sender, WALL, PAYLOAD);
     assert!(receiving.open(&receiver, from_elsewhere(WALL), &bytes).is_ok());
-    assert!(!receiving.budget_of_unknown.spend(WALL, 3));
+    assert!(!receiving.unknown_budget.spend(WALL, 3));
 }

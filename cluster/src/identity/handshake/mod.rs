@@ -79,7 +79,7 @@ enum HandshakeState {
         transcript: Digest,
         peer: Introduction,
     },
-    Over,
+    Closed,
 }
 
 /// The next step of a handshake.
@@ -130,7 +130,7 @@ impl fmt::Debug for Handshake {
             HandshakeState::AwaitInitiator { .. } => "Handshake(await initiator)",
             HandshakeState::AwaitResponder { .. } => "Handshake(await responder)",
             HandshakeState::AwaitProof { .. } => "Handshake(await proof)",
-            HandshakeState::Over => "Handshake(over)",
+            HandshakeState::Closed => "Handshake(over)",
         })
     }
 }
@@ -193,13 +193,13 @@ impl Handshake {
     /// Returns a [`Refusal`] if the handshake has failed. Send it to the peer ([`Refusal::encode`])
     /// and close the connection.
     pub fn on_message(&mut self, local: &Local, bytes: &[u8]) -> Result<Step, Refusal> {
-        let state = mem::replace(&mut self.state, HandshakeState::Over);
+        let state = mem::replace(&mut self.state, HandshakeState::Closed);
         if let Some(reason) = Refusal::decode(bytes) {
             return Err(Refusal::ByPeer(reason));
         }
         match state {
             HandshakeState::AwaitInitiator { hello, random, target } => {
-                let (step, state) = answer(local, hello, &random, target, bytes)?;
+                let (step, state) = reply_to_initiator(local, hello, &random, target, bytes)?;
                 self.state = state;
                 Ok(step)
             }
@@ -209,13 +209,13 @@ impl Handshake {
             HandshakeState::AwaitProof { secret, transcript, peer } => {
                 finish(local, &secret, &transcript, &peer, bytes)
             }
-            HandshakeState::Over => Err(Refusal::Malformed),
+            HandshakeState::Closed => Err(Refusal::Malformed),
         }
     }
 }
 
 /// Builds the responder's reply to the initiator's introduction.
-fn answer(
+fn reply_to_initiator(
     local: &Local,
     hello: Hello,
     random: &[u8; 32],
@@ -251,16 +251,16 @@ fn prove(
     let mode = local.security.mode();
     let Some(signature) = signature else {
         let send = Some(encode_proof(mode, None));
-        return Ok(Step::Finished { send, peer: known(&peer, None) });
+        return Ok(Step::Finished { send, peer: to_peer(&peer, None) });
     };
-    if !peer.key.has_signed(&signed(SIGNED_BY_RESPONDER, &transcript), &signature) {
+    if !peer.key.has_signed(&signing_digest(SIGNED_BY_RESPONDER, &transcript), &signature) {
         return Err(Refusal::BadSignature);
     }
     let [to_responder, to_initiator] = session_keys(secret, &peer, &transcript)?;
     let keys = Keys { send: to_responder, receive: to_initiator };
     let proof = sign(&local.identity, SIGNED_BY_INITIATOR, &transcript);
     let send = Some(encode_proof(mode, Some(proof)));
-    Ok(Step::Finished { send, peer: known(&peer, Some(keys)) })
+    Ok(Step::Finished { send, peer: to_peer(&peer, Some(keys)) })
 }
 
 /// Verifies the initiator's proof on the responder.
@@ -277,14 +277,14 @@ fn finish(
         return Err(Refusal::Security { signs });
     }
     let Some(signature) = decode_proof(peer.mode, bytes)? else {
-        return Ok(Step::Finished { send: None, peer: known(peer, None) });
+        return Ok(Step::Finished { send: None, peer: to_peer(peer, None) });
     };
-    if !peer.key.has_signed(&signed(SIGNED_BY_INITIATOR, transcript), &signature) {
+    if !peer.key.has_signed(&signing_digest(SIGNED_BY_INITIATOR, transcript), &signature) {
         return Err(Refusal::BadSignature);
     }
     let [to_responder, to_initiator] = session_keys(secret, peer, transcript)?;
     let keys = Keys { send: to_initiator, receive: to_responder };
-    Ok(Step::Finished { send: None, peer: known(peer, Some(keys)) })
+    Ok(Step::Finished { send: None, peer: to_peer(peer, Some(keys)) })
 }
 
 /// Validates the peer's introduction. The most expensive check comes last.
@@ -310,7 +310,7 @@ fn verify_peer(
     if let Security::Sign(trust) = &local.security {
         trust
             .verify_peer(peer.key, peer.certificate, &local.cluster)
-            .map_err(|distrust| Refusal::of_distrust(distrust, peer.key))?;
+            .map_err(|error| Refusal::from_trust_error(error, peer.key))?;
     }
     let cluster_id = peer.hello.cluster_id;
     if cluster_id != hello.cluster_id && cluster_id != 0 && hello.cluster_id != 0 {
@@ -355,12 +355,12 @@ fn transcript(initiator: &[u8], responder: &[u8]) -> Digest {
 }
 
 /// Returns the digest that the end with this role signs.
-fn signed(role: &str, transcript: &Digest) -> Digest {
+fn signing_digest(role: &str, transcript: &Digest) -> Digest {
     blake3::derive_key(role, transcript)
 }
 
 fn sign(identity: &Identity, role: &str, transcript: &Digest) -> [u8; 64] {
-    identity.sign(&signed(role, transcript))
+    identity.sign(&signing_digest(role, transcript))
 }
 
 /// Derives the session keys for frames to the responder and to the initiator.
@@ -379,7 +379,7 @@ fn session_keys(
     Ok(keys)
 }
 
-fn known(peer: &Introduction, keys: Option<Keys>) -> Peer {
+fn to_peer(peer: &Introduction, keys: Option<Keys>) -> Peer {
     Peer { id: peer.key.id(), key: peer.key, hello: peer.hello, keys }
 }
 

@@ -302,15 +302,15 @@ fn refusals_distinguish_cluster_shard_and_security() {
 fn clusters_of_one_name_stay_apart() {
     let (initiator, responder) = (listed(1, &[2]), listed(2, &[1]));
     let with = |cluster_id, seed| Hello { cluster_id, ..hello(seed) };
-    for (theirs, own, is_fine) in
+    for (theirs, own, is_accepted) in
         [(0, 0, true), (7, 0, true), (0, 7, true), (7, 7, true), (7, 8, false)]
     {
         let (_, first) = Handshake::initiate(&initiator, with(theirs, 1), [1; 32], TARGET);
         let mut answering = Handshake::respond(&responder, with(own, 2), [2; 32], TARGET);
         match answering.on_message(&responder, &first) {
-            Ok(_) => assert!(is_fine),
+            Ok(_) => assert!(is_accepted),
             Err(refusal) => {
-                assert!(!is_fine);
+                assert!(!is_accepted);
                 assert_eq!(refusal, Refusal::OtherClusterId { cluster_id: theirs });
             }
         }

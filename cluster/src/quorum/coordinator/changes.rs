@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 
 use super::super::expiry;
 use super::super::op::{
-    Common, Computed, Level, OpId, Outcome, Rank, ReplicaCopy, Status, Targets, Why,
+    Common, Computed, Level, OpId, Outcome, Rank, ReplicaRecord, Status, Targets, Why,
 };
 use super::super::round::{Phase, Round, RoundProgress};
 use super::RETRY_DELAY;
@@ -28,7 +28,7 @@ use crate::wire::VERSION_HASHES;
 use crate::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind, encode_key};
 
 /// Maximum backoff before a retry.
-const PAUSE_MAX: Duration = Duration::from_millis(64);
+const BACKOFF_MAX: Duration = Duration::from_millis(64);
 
 /// The source of the new value.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ pub(super) enum ChangeKind {
 /// The state of a round while the results of its operations are computed.
 pub(super) struct Computing {
     round: OpId,
-    left: VecDeque<OpId>,
+    remaining: VecDeque<OpId>,
     /// The record that results from the operations computed so far.
     record: Option<Archive>,
     has_changed: bool,
@@ -52,14 +52,14 @@ pub(super) struct Computing {
     has_deleted_nothing: bool,
     /// The operations that have replaced the record, in order.
     writers: SmallVec<[OpId; 2]>,
-    seen: Vec<Seen>,
+    shared_reads: Vec<SharedRead>,
     version: Version,
     /// The wall time at which all operations of the round evaluate expiry.
     wall: WallTime,
 }
 
 /// A read that shares a round with other operations.
-struct Seen {
+struct SharedRead {
     op: OpId,
     record: Option<Archive>,
     /// Number of writes before the read, or `None` if it sees the replicas' record unchanged.
@@ -86,11 +86,11 @@ impl Coordinator {
 
     /// Starts a round for an operation, or queues the operation behind its key's current round.
     pub(super) fn queue_change(&mut self, now: Now, id: OpId, common: Common, kind: ChangeKind) {
-        if !self.has_heard_clocks(now) {
+        if !self.may_issue_versions(now) {
             return self.wait_for_clocks(now, id, common, Waiting::Change(kind));
         }
-        if let Some(why) = self.clock_error(now) {
-            return self.done(id, Outcome::NotApplied(why));
+        if let Some(error) = self.clock_error(now) {
+            return self.done(id, Outcome::NotApplied(error));
         }
         if let Some((_, queue)) = self.keys.get_mut(&common.key) {
             queue.push_back(id);
@@ -127,9 +127,9 @@ impl Coordinator {
         let round = round.expect("the first is a change");
         assert_eq!(key, round.common.key);
         self.rounds.insert(round_id, round);
-        let before = self.keys.insert(key, (round_id, queue));
-        assert!(before.is_none(), "a key has one round at a time");
-        self.try_round(now, round_id);
+        let previous = self.keys.insert(key, (round_id, queue));
+        assert!(previous.is_none(), "a key has one round at a time");
+        self.start_attempt(now, round_id);
     }
 
     /// Starts the operations that were queued behind a completed round.
@@ -151,7 +151,7 @@ impl Coordinator {
     }
 
     /// Starts the prepare phase of a new attempt.
-    fn try_round(&mut self, now: Now, id: OpId) {
+    fn start_attempt(&mut self, now: Now, id: OpId) {
         let rule = self.rule();
         let round = self.rounds.get_mut(&id).expect("the round is open");
         let Some(view) = &self.view else { return };
@@ -162,12 +162,12 @@ impl Coordinator {
         let quorum = Quorum::to_write(Level::Linearizable, set, rule);
         let targets = match reachable(view, set, quorum) {
             Ok((targets, _)) => targets,
-            Err(why) => return self.fail_round(now, id, why),
+            Err(error) => return self.fail_round(now, id, error),
         };
         let round = self.rounds.get_mut(&id).expect("the round is open");
         let ballot = self.clock.tick_ballot(now.timestamp(), round.ops.len());
         round.quorum = quorum;
-        if round.tries > 0 {
+        if round.attempt_count > 0 {
             self.stats.retries += 1;
         }
         round.prepare(targets, ballot);
@@ -182,7 +182,7 @@ impl Coordinator {
         let kind = match round.phase {
             Phase::Preparing => PeerRequestKind::Prepare,
             Phase::Accepting => PeerRequestKind::Accept,
-            Phase::Pausing | Phase::Computing | Phase::Confirming | Phase::Ended => return,
+            Phase::Backoff | Phase::Computing | Phase::Confirming | Phase::Complete => return,
         };
         let mut targets = std::mem::take(&mut round.targets);
         let ask = PeerRequest { request, epoch: targets.since(), kind };
@@ -201,21 +201,21 @@ impl Coordinator {
         id: OpId,
         kind: PeerRequestKind,
         targets: &Targets,
-        whole: &Archive,
+        full_request: &Archive,
     ) -> Option<(PeerRequestKind, Archive)> {
         let view = self.view.as_ref().filter(|view| view.topology.version >= VERSION_HASHES)?;
         let round = &self.rounds[&id];
         if kind == PeerRequestKind::Prepare {
-            let has_copy = view.serves && targets.status(view.own?).is_some();
-            return (has_copy && round.tries == 1)
-                .then(|| (PeerRequestKind::PrepareBrief, Rc::clone(whole)));
+            let is_replica = view.serves && targets.status(view.own?).is_some();
+            return (is_replica && round.attempt_count == 1)
+                .then(|| (PeerRequestKind::PrepareBrief, Rc::clone(full_request)));
         }
-        let [base, new] = [round.base_record()?, whole]
+        let [base, new] = [round.base_record()?, full_request]
             .map(|it| mutation::access(it).expect("a local archive is valid"));
         Some((PeerRequestKind::AcceptDelta, delta::between(&base, &new)?))
     }
 
-    pub(super) fn on_round_answer(
+    pub(super) fn on_round_reply(
         &mut self,
         now: Now,
         id: OpId,
@@ -236,14 +236,14 @@ impl Coordinator {
         let progress = match reply.kind {
             ReplyKind::Promised { is_in_order } => {
                 let rank = expiry::rank_of(mutation);
-                let record = mutation.filter(|_| round.wants(rank));
+                let record = mutation.filter(|_| round.needs_record(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
                 let charge = charge_for(&self.account, record.as_ref());
-                round.on_promise(ReplicaCopy { from, rank, is_in_order, record, charge })
+                round.on_promise(ReplicaRecord { from, rank, is_in_order, record, charge })
             }
             ReplyKind::PromisedBrief { is_in_order } => {
                 let rank = Rank { has_value: true, ..expiry::rank_of(mutation) };
-                round.on_promise(ReplicaCopy {
+                round.on_promise(ReplicaRecord {
                     from,
                     rank,
                     is_in_order,
@@ -279,17 +279,17 @@ impl Coordinator {
         if matches!(status, Some(Status::RetryPending(_))) {
             self.retries.add(now.at + RETRY_DELAY, id);
         }
-        self.on_round(now, id, progress);
+        self.on_round_progress(now, id, progress);
     }
 
-    fn on_round(&mut self, now: Now, id: OpId, progress: RoundProgress) {
+    fn on_round_progress(&mut self, now: Now, id: OpId, progress: RoundProgress) {
         match progress {
             RoundProgress::Pending => {}
             RoundProgress::Compute(record, version) => self.compute(now, id, record, version),
             RoundProgress::ValueMissing => {
                 // The local replica usually has the value, so wait if its reply is still pending.
                 let own = self.view.as_ref().and_then(|view| view.own);
-                if own.and_then(|own| self.rounds[&id].targets.status(own)) == Some(Status::Asked) {
+                if own.and_then(|own| self.rounds[&id].targets.status(own)) == Some(Status::Sent) {
                     self.retries.add(now.at + RETRY_DELAY, id);
                 } else {
                     self.retry_round(now, id);
@@ -299,37 +299,41 @@ impl Coordinator {
                 let ballot = self.rounds[&id].ballot;
                 self.propose(now, id, Draft::from(record).stamp(ballot));
             }
-            RoundProgress::Done => self.end_round(now, id),
+            RoundProgress::Done => self.complete_round(now, id),
             RoundProgress::Preempted => {
                 let round = self.rounds.get_mut(&id).expect("the round is open");
                 // Use randomized exponential backoff, so that two proposers do not keep colliding.
-                let bound = 1_u64 << round.tries.min(6);
-                let pause = Duration::from_micros(self.rng.u64(100..=1_000 * bound));
-                self.retries.add(now.at + pause.min(PAUSE_MAX), id);
+                let bound = 1_u64 << round.attempt_count.min(6);
+                let delay = Duration::from_micros(self.rng.u64(100..=1_000 * bound));
+                self.retries.add(now.at + delay.min(BACKOFF_MAX), id);
             }
-            RoundProgress::Failed(why) => self.fail_round(now, id, why),
+            RoundProgress::Failed(error) => self.fail_round(now, id, error),
         }
     }
 
     pub(super) fn on_lost_rounds(&mut self, now: Now, node: NodeId) {
-        let asked = |round: &Round| round.targets.status(node) == Some(Status::Asked);
-        let ids: Vec<OpId> =
-            self.rounds.iter().filter(|(_, round)| asked(round)).map(|(id, _)| *id).collect();
+        let is_in_flight = |round: &Round| round.targets.status(node) == Some(Status::Sent);
+        let ids: Vec<OpId> = self
+            .rounds
+            .iter()
+            .filter(|(_, round)| is_in_flight(round))
+            .map(|(id, _)| *id)
+            .collect();
         for id in ids {
             let Some(round) = self.rounds.get_mut(&id) else { continue };
             let progress = round.on_failure(node, Status::Lost);
-            self.on_round(now, id, progress);
+            self.on_round_progress(now, id, progress);
         }
     }
 
     pub(super) fn retry_round(&mut self, now: Now, id: OpId) {
         let round = self.rounds.get_mut(&id).expect("the round is open");
         match round.phase {
-            Phase::Pausing => self.try_round(now, id),
+            Phase::Backoff => self.start_attempt(now, id),
             Phase::Preparing if round.is_value_missing => {
                 probe!(true, "newest value was left out");
                 round.abort_attempt();
-                self.try_round(now, id);
+                self.start_attempt(now, id);
             }
             Phase::Preparing => {
                 let key = Rc::new(encode_key(&round.common.key, round.ballot));
@@ -341,50 +345,53 @@ impl Coordinator {
             }
             Phase::Confirming => {
                 let progress = round.abandon_confirmation();
-                self.on_round(now, id, progress);
+                self.on_round_progress(now, id, progress);
             }
-            Phase::Computing | Phase::Ended => {}
+            Phase::Computing | Phase::Complete => {}
         }
     }
 
     /// Restarts a round after its key's replica set has changed. If the driver is computing a new
     /// value, the restart is deferred until it has finished.
-    pub(super) fn move_round(&mut self, now: Now, id: OpId) {
+    pub(super) fn retarget_round(&mut self, now: Now, id: OpId) {
         let round = self.rounds.get_mut(&id).expect("the round is open");
-        probe!(round.phase != Phase::Pausing, "epoch change inside a round");
+        probe!(round.phase != Phase::Backoff, "epoch change inside a round");
         match round.phase {
             Phase::Computing => round.is_moved = true,
-            Phase::Pausing => {}
+            Phase::Backoff => {}
             Phase::Preparing | Phase::Confirming | Phase::Accepting => {
                 round.abort_attempt();
-                self.try_round(now, id);
+                self.start_attempt(now, id);
             }
-            Phase::Ended => unreachable!("an ended round is removed"),
+            Phase::Complete => unreachable!("an ended round is removed"),
         }
     }
 
     /// Computes the new value by applying the round's operations to `record`, in order.
     fn compute(&mut self, now: Now, id: OpId, record: Option<Archive>, version: Version) {
-        let (wall, writers, seen) = (now.wall, SmallVec::new(), Vec::new());
-        let is_over = match self.is_over(now, record.as_ref()) {
-            Ok(is_over) => is_over,
-            Err(why) => return self.fail_round(now, id, why),
+        let (wall, writers, shared_reads) = (now.wall, SmallVec::new(), Vec::new());
+        let is_expired = match self.is_expired(now, record.as_ref()) {
+            Ok(is_expired) => is_expired,
+            Err(error) => return self.fail_round(now, id, error),
         };
         let round = &self.rounds[&id];
         assert_eq!(round.phase, Phase::Computing);
-        let left = round.ops.iter().copied().collect();
+        let remaining = round.ops.iter().copied().collect();
         // A read may report a record as expired only once a tombstone for it has been chosen.
-        let record =
-            if is_over { Some(expiry::tombstone(&round.common.key, round.ballot)) } else { record };
-        let has_changed = is_over;
+        let record = if is_expired {
+            Some(expiry::tombstone(&round.common.key, round.ballot))
+        } else {
+            record
+        };
+        let has_changed = is_expired;
         let computing = Computing {
             round: id,
-            left,
+            remaining,
             record,
             has_changed,
             has_deleted_nothing: false,
             writers,
-            seen,
+            shared_reads,
             version,
             wall,
         };
@@ -393,11 +400,11 @@ impl Coordinator {
 
     fn compute_next(&mut self, now: Now, mut computing: Computing) {
         let ballot = self.rounds[&computing.round].ballot;
-        while let Some(op) = computing.left.pop_front() {
+        while let Some(op) = computing.remaining.pop_front() {
             match self.ops.get(op) {
                 Some(OperationState::Change(_, ChangeKind::Read)) => {
                     let writer_count = computing.has_changed.then_some(computing.writers.len());
-                    computing.seen.push(Seen {
+                    computing.shared_reads.push(SharedRead {
                         op,
                         record: computing.record.clone(),
                         writer_count,
@@ -410,8 +417,8 @@ impl Coordinator {
                         record,
                         version: ballot,
                     });
-                    let before = self.computing.insert(op, computing);
-                    assert!(before.is_none(), "the driver is asked for one thing at a time");
+                    let previous = self.computing.insert(op, computing);
+                    assert!(previous.is_none(), "the driver is asked for one thing at a time");
                     return;
                 }
                 Some(OperationState::Change(_, ChangeKind::Put(draft))) => {
@@ -420,7 +427,7 @@ impl Coordinator {
                 _ => {}
             }
         }
-        self.conclude(now, computing);
+        self.finish_compute(now, computing);
     }
 
     /// Handles the driver's result for [`CoordinatorOutput::Compute`].
@@ -441,20 +448,20 @@ impl Coordinator {
 
     /// Completes the computation and proposes the result, unless all replicas that promised already
     /// have it.
-    fn conclude(&mut self, now: Now, computing: Computing) {
-        assert!(computing.left.is_empty(), "every change is made");
+    fn finish_compute(&mut self, now: Now, computing: Computing) {
+        assert!(computing.remaining.is_empty(), "every change is made");
         let Computing {
             round: id,
             record,
             has_changed,
             has_deleted_nothing,
             writers,
-            seen,
+            shared_reads,
             version,
             ..
         } = computing;
         let round = self.rounds.get_mut(&id).expect("the round is open");
-        for Seen { op, mut record, writer_count } in seen {
+        for SharedRead { op, mut record, writer_count } in shared_reads {
             if let Some(count) = writer_count {
                 let version = round.version_before(writers.len() - count);
                 record = record.map(|record| Draft::from(record).stamp(version));
@@ -469,7 +476,7 @@ impl Coordinator {
         let ballot = round.ballot;
         if round.is_moved {
             round.abort_attempt();
-            return self.try_round(now, id);
+            return self.start_attempt(now, id);
         }
         if !has_changed && round.is_unanimous() {
             if has_deleted_nothing {
@@ -478,11 +485,11 @@ impl Coordinator {
                 if matches!(progress, RoundProgress::Pending) {
                     self.retries.add(now.at + RETRY_DELAY, id);
                 }
-                return self.on_round(now, id, progress);
+                return self.on_round_progress(now, id, progress);
             }
-            round.phase = Phase::Ended;
+            round.phase = Phase::Complete;
             round.ballot = version;
-            return self.end_round(now, id);
+            return self.complete_round(now, id);
         }
         let record = record.expect("a round that proposes has a record");
         // A modified record already has the ballot as its version.
@@ -499,17 +506,17 @@ impl Coordinator {
     }
 
     /// Completes a successful round and all of its operations.
-    fn end_round(&mut self, now: Now, id: OpId) {
+    fn complete_round(&mut self, now: Now, id: OpId) {
         let round = self.rounds.remove(&id).expect("a round ends once");
-        assert_eq!(round.phase, Phase::Ended);
+        assert_eq!(round.phase, Phase::Complete);
         self.stats.rounds += 1;
         self.stats.changes += round.ops.len() as u64;
         self.ops.take(id);
         if let Some(proposed) = &round.proposed {
             // Append only now, because the sync log must not spread a value that was not chosen.
             let sequence = self.log(Rc::clone(proposed));
-            let until = now.at + self.config.request_timeout;
-            self.settle(now, &round.targets, request_of(id, round.attempt), sequence, until);
+            let deadline = now.at + self.config.request_timeout;
+            self.settle(now, &round.targets, request_of(id, round.attempt), sequence, deadline);
         }
         for op in &round.ops {
             let Some(OperationState::Change(_, kind)) = self.ops.take(*op) else { continue };
@@ -529,7 +536,7 @@ impl Coordinator {
     }
 
     /// Fails a round and all of its operations.
-    fn fail_round(&mut self, now: Now, id: OpId, why: Why) {
+    fn fail_round(&mut self, now: Now, id: OpId, error: Why) {
         let round = self.rounds.remove(&id).expect("a round ends once");
         self.ops.take(id);
         let may_be_applied = round.may_be_applied();
@@ -538,9 +545,9 @@ impl Coordinator {
             self.reads.remove(op);
             let is_read = matches!(kind, ChangeKind::Read);
             let outcome = if may_be_applied && !is_read {
-                Outcome::Unknown(why)
+                Outcome::Unknown(error)
             } else {
-                Outcome::NotApplied(why)
+                Outcome::NotApplied(error)
             };
             self.report(*op, outcome);
         }
@@ -562,11 +569,12 @@ impl Coordinator {
             && matches!(round.phase, Phase::Computing | Phase::Confirming | Phase::Accepting);
         let may_be_applied =
             (round.may_be_applied() || is_still_proposed) && !matches!(kind, ChangeKind::Read);
-        let why = round.targets.timed_out(round.quorum);
-        let is_over = round.ops.is_empty();
-        let outcome = if may_be_applied { Outcome::Unknown(why) } else { Outcome::NotApplied(why) };
+        let error = round.targets.timed_out(round.quorum);
+        let is_expired = round.ops.is_empty();
+        let outcome =
+            if may_be_applied { Outcome::Unknown(error) } else { Outcome::NotApplied(error) };
         self.report(op, outcome);
-        if is_over {
+        if is_expired {
             self.rounds.remove(&id);
             self.ops.take(id);
             self.advance_key(now, &common.key);

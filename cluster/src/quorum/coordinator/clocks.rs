@@ -40,25 +40,25 @@ const CLOCK_QUERY_RETRY_DELAY: Duration = Duration::from_millis(200);
 #[derive(Debug, Default)]
 pub(super) struct Clocks {
     /// True once the clocks of a majority of the members are known.
-    were_heard: bool,
+    has_majority: bool,
     /// End of the quiet period, during which no versions are issued. It starts when the node first
     /// learns of the cluster.
     quiet_until: Option<Instant>,
     /// Time of the last clock request.
-    asked_at: Option<Instant>,
+    requested_at: Option<Instant>,
     /// Operations that need a version, and those that started after them, in order.
     waiting: VecDeque<OpId>,
 }
 
 impl Clocks {
     /// Removes an operation from the queue. Returns true if it was queued.
-    pub(super) fn forget(&mut self, id: OpId) -> bool {
-        let before = self.waiting.len();
+    pub(super) fn dequeue(&mut self, id: OpId) -> bool {
+        let len_before = self.waiting.len();
         self.waiting.retain(|it| *it != id);
-        self.waiting.len() < before
+        self.waiting.len() < len_before
     }
 
-    pub(super) fn is_waited_for(&self) -> bool {
+    pub(super) fn has_waiters(&self) -> bool {
         !self.waiting.is_empty()
     }
 
@@ -73,8 +73,8 @@ impl Coordinator {
     #[must_use]
     pub fn clock_error(&self, now: Now) -> Option<Why> {
         let has_cluster = self.view.as_ref().is_some_and(|view| view.own.is_some());
-        let was_heard = self.clocks.were_heard || self.has_most_clocks();
-        if has_cluster && !(was_heard && self.is_past_quiet(now)) {
+        let has_majority = self.clocks.has_majority || self.knows_majority_of_clocks();
+        if has_cluster && !(has_majority && self.is_past_quiet(now)) {
             return Some(Why::ClocksUnheard);
         }
         let drift_max = self.config.drift_max;
@@ -90,23 +90,23 @@ impl Coordinator {
 
     /// Returns true if versions may be issued: a majority of the clocks is known and the quiet
     /// period has ended.
-    pub(super) fn has_heard_clocks(&mut self, now: Now) -> bool {
-        self.clocks.were_heard = self.clocks.were_heard || self.has_most_clocks();
-        self.clocks.were_heard && self.is_past_quiet(now)
+    pub(super) fn may_issue_versions(&mut self, now: Now) -> bool {
+        self.clocks.has_majority = self.clocks.has_majority || self.knows_majority_of_clocks();
+        self.clocks.has_majority && self.is_past_quiet(now)
     }
 
     pub(super) fn is_past_quiet(&self, now: Now) -> bool {
-        self.clocks.quiet_until.is_none_or(|until| until <= now.at)
+        self.clocks.quiet_until.is_none_or(|deadline| deadline <= now.at)
     }
 
     /// Starts the quiet period when the node first learns of the cluster. Later calls have no
     /// effect.
-    pub(super) fn begin_quiet(&mut self, now: Now, view: &View) {
+    pub(super) fn start_quiet_period(&mut self, now: Now, view: &View) {
         // An empty store proves nothing: it may be in memory, or may not replicate any of the keys
         // written.
-        let has_past = view.has_restarted || self.clock.latest() > Timestamp::ZERO;
+        let has_run_before = view.has_restarted || self.clock.latest() > Timestamp::ZERO;
         if self.clocks.quiet_until.is_none() {
-            let quiet = if has_past { self.config.drift_max * 2 } else { Duration::ZERO };
+            let quiet = if has_run_before { self.config.drift_max * 2 } else { Duration::ZERO };
             self.clocks.quiet_until = Some(now.at + quiet);
         }
     }
@@ -114,14 +114,14 @@ impl Coordinator {
     /// Returns the time at which queued operations may resume, or `None` unless they are waiting
     /// only for the quiet period.
     pub(super) fn quiet_ends_at(&self) -> Option<Instant> {
-        let waits = self.clocks.were_heard && self.clocks.is_waited_for();
-        self.clocks.quiet_until.filter(|_| waits)
+        let is_waiting = self.clocks.has_majority && self.clocks.has_waiters();
+        self.clocks.quiet_until.filter(|_| is_waiting)
     }
 
     /// Queues an operation until versions may be issued. If its deadline would expire first, it
     /// fails immediately as not applied. Later operations queue behind it to preserve order.
     pub(super) fn wait_for_clocks(&mut self, now: Now, id: OpId, common: Common, waiting: Waiting) {
-        if self.clocks.quiet_until.is_some_and(|until| until >= common.until) {
+        if self.clocks.quiet_until.is_some_and(|deadline| deadline >= common.deadline) {
             return self.done(id, Outcome::NotApplied(Why::ClocksUnheard));
         }
         self.ops.put(id, OperationState::Waiting(common, waiting));
@@ -131,7 +131,7 @@ impl Coordinator {
 
     /// Starts the queued operations once versions may be issued.
     pub(super) fn start_if_clocks_known(&mut self, now: Now) {
-        if !self.has_heard_clocks(now) {
+        if !self.may_issue_versions(now) {
             return;
         }
         assert!(self.view.is_some(), "the clocks of a cluster's members were heard");
@@ -145,21 +145,21 @@ impl Coordinator {
         }
     }
 
-    fn has_most_clocks(&self) -> bool {
+    fn knows_majority_of_clocks(&self) -> bool {
         let Some(view) = self.view.as_ref().filter(|view| view.own.is_some()) else { return false };
         let members = view.topology.present_members().map(Member::node);
         let others = members.filter(|node| view.own != Some(*node));
-        let heard = others.filter(|node| self.skew.was_bounded(*node)).count();
-        (heard + 1) * 2 > view.topology.present_members().count()
+        let known_count = others.filter(|node| self.skew.was_bounded(*node)).count();
+        (known_count + 1) * 2 > view.topology.present_members().count()
     }
 
     /// Returns the time of the next clock request.
     pub(super) fn clocks_due_at(&self) -> Option<Instant> {
         let view = self.view.as_ref().filter(|view| view.own.is_some())?;
         let has_others = view.reachable.iter().any(|node| view.own != Some(*node));
-        let pause =
-            if self.clocks.were_heard { CLOCK_QUERY_INTERVAL } else { CLOCK_QUERY_RETRY_DELAY };
-        has_others.then(|| self.clocks.asked_at.map_or(Instant::ZERO, |at| at + pause))
+        let delay =
+            if self.clocks.has_majority { CLOCK_QUERY_INTERVAL } else { CLOCK_QUERY_RETRY_DELAY };
+        has_others.then(|| self.clocks.requested_at.map_or(Instant::ZERO, |at| at + delay))
     }
 
     /// Requests the clocks of members that have not replied recently, if a request is due.
@@ -168,7 +168,7 @@ impl Coordinator {
             return;
         }
         let view = self.view.clone().expect("the view is set");
-        self.clocks.asked_at = Some(now.at);
+        self.clocks.requested_at = Some(now.at);
         let is_due = |node: &&NodeId| {
             view.own != Some(**node)
                 && !self.skew.is_bounded_since(**node, now.at, CLOCK_QUERY_INTERVAL)

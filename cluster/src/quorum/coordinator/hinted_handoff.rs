@@ -35,14 +35,14 @@ impl Coordinator {
     /// Asks the driver to read the sync log for each peer that is due for catch-up.
     pub(super) fn start_due_catch_up(&mut self, now: Now) {
         if let Some(view) = &self.view {
-            self.catch_up.keep(|peer| view.topology.by_node(peer).is_some());
+            self.catch_up.retain_members(|peer| view.topology.by_node(peer).is_some());
         }
         while let Some((peer, from)) = self
             .catch_up
             .due(now.at, |peer| self.view.as_ref().is_some_and(|it| can_catch_up(it, peer)))
         {
             // A batch counts as in flight while the driver reads it.
-            self.catch_up.started(
+            self.catch_up.start_batch(
                 now.at,
                 peer,
                 SliceEnd { next: from, lost_count: 0, is_last: false },
@@ -59,25 +59,26 @@ impl Coordinator {
         assert!(slice.entries.len() <= LogSlice::COUNT_MAX);
         let Some(view) = &self.view else { return };
         let placement = std::sync::Arc::clone(&view.placement);
-        let for_peer = |entry: &AlignedVec| {
+        let epoch_for_peer = |entry: &AlignedVec| {
             let mutation = mutation::access(entry).expect("a local archive is valid");
             let set = placement.set(Slot::of(mutation.key).first());
             set.nodes().contains(&peer).then_some(set.since())
         };
-        let entries = slice.entries.iter().filter_map(|entry| Some((entry, for_peer(entry)?)));
+        let entries =
+            slice.entries.iter().filter_map(|entry| Some((entry, epoch_for_peer(entry)?)));
         let entries: Vec<(&AlignedVec, u64)> = entries.collect();
         let can_send = can_catch_up(view, peer);
-        let place =
+        let slice_end =
             SliceEnd { next: slice.next, lost_count: slice.lost_count, is_last: slice.is_last };
-        self.catch_up.started(now.at, peer, place, entries.len());
-        let until = now.at + self.config.request_timeout;
+        self.catch_up.start_batch(now.at, peer, slice_end, entries.len());
+        let deadline = now.at + self.config.request_timeout;
         for (entry, epoch) in entries {
             if !can_send {
-                self.catch_up.on_answer(now.at, peer, false);
+                self.catch_up.on_reply(now.at, peer, false);
                 continue;
             }
             let id = self.ops.add();
-            self.ops.put(id, OperationState::Repair(peer, until));
+            self.ops.put(id, OperationState::Repair(peer, deadline));
             self.stats.caught_up += 1;
             let ask =
                 PeerRequest { request: request_of(id, 0), epoch, kind: PeerRequestKind::Repair };
@@ -88,11 +89,11 @@ impl Coordinator {
     }
 
     /// Completes the delivery of one missed write, whether or not the peer confirmed it.
-    pub(super) fn end_repair(&mut self, now: Now, id: OpId, is_confirmed: bool) {
+    pub(super) fn complete_repair(&mut self, now: Now, id: OpId, is_confirmed: bool) {
         let Some(OperationState::Repair(peer, _)) = self.ops.take(id) else {
             unreachable!("the operation is a repair")
         };
-        self.catch_up.on_answer(now.at, peer, is_confirmed);
+        self.catch_up.on_reply(now.at, peer, is_confirmed);
         self.start_due_catch_up(now);
     }
 }

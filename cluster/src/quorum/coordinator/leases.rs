@@ -10,9 +10,9 @@ use smallvec::{SmallVec, smallvec};
 
 use super::super::account::Charge;
 use super::super::expiry::rank_of;
-use super::super::lease::{self, Holdings};
+use super::super::lease::{self, HeldLeases};
 use super::super::op::{Common, Level, OpId, Status, Targets};
-use super::super::read::{Leasing, QuorumRead};
+use super::super::read::{LeaseUse, QuorumRead};
 use super::super::round::Phase;
 use super::ops::OperationState;
 use super::settle::charge_for;
@@ -43,9 +43,9 @@ struct Parked {
 /// The leases that this core holds, and the replies that are parked because of a lease.
 #[derive(Debug, Default)]
 pub(super) struct Leases {
-    held: Holdings,
+    held: HeldLeases,
     parked: BTreeMap<RequestId, SmallVec<[Parked; 2]>>,
-    ends: BTreeSet<(Instant, RequestId, NodeId)>,
+    expiries: BTreeSet<(Instant, RequestId, NodeId)>,
     /// Maps each repair of a holder to the request whose parked reply waits for it.
     repairs: BTreeMap<RequestId, RequestId>,
 }
@@ -57,19 +57,19 @@ impl Leases {
     }
 
     pub(super) fn due_at(&self) -> Option<Instant> {
-        self.ends.first().map(|(at, ..)| *at)
+        self.expiries.first().map(|(at, ..)| *at)
     }
 
     /// Drops all parked replies. Their operations must have completed.
     pub(super) fn clear(&mut self) {
         self.parked.clear();
-        self.ends.clear();
+        self.expiries.clear();
         self.repairs.clear();
     }
 
     /// Drops the parked replies of an unreachable node, because they may describe a store that no
     /// longer exists.
-    pub(super) fn lose(&mut self, node: NodeId) {
+    pub(super) fn discard_node(&mut self, node: NodeId) {
         let requests: Vec<RequestId> = self.parked.keys().copied().collect();
         for request in requests {
             self.take(request, |parked| parked.from == node);
@@ -79,19 +79,19 @@ impl Leases {
     fn park(&mut self, parked: Parked) {
         let (request, from) = (parked.reply.request, parked.from);
         // A replica replies twice if the request was retransmitted.
-        self.take(request, |before| before.from == from);
-        self.ends.insert((parked.until, request, from));
+        self.take(request, |previous| previous.from == from);
+        self.expiries.insert((parked.until, request, from));
         self.parked.entry(request).or_default().push(parked);
     }
 
-    /// Removes the first parked reply to `request` that matches `is_it`.
-    fn take(&mut self, request: RequestId, is_it: impl Fn(&Parked) -> bool) -> Option<Parked> {
-        let all = self.parked.get_mut(&request)?;
-        let parked = all.remove(all.iter().position(is_it)?);
-        if all.is_empty() {
+    /// Removes the first parked reply to `request` that matches `predicate`.
+    fn take(&mut self, request: RequestId, predicate: impl Fn(&Parked) -> bool) -> Option<Parked> {
+        let replies = self.parked.get_mut(&request)?;
+        let parked = replies.remove(replies.iter().position(predicate)?);
+        if replies.is_empty() {
             self.parked.remove(&request);
         }
-        self.ends.remove(&(parked.until, request, parked.from));
+        self.expiries.remove(&(parked.until, request, parked.from));
         if let Some(repair) = parked.repair {
             self.repairs.remove(&repair);
         }
@@ -110,7 +110,7 @@ impl Coordinator {
         let set = view.placement.set(*token);
         if let Some(version) = self.leases.held.version(now, *token, key, set.since()) {
             (read.targets, read.quorum) = (Targets::only(own, set), Quorum::of(1));
-            read.leasing = Leasing::Holds(version);
+            read.lease_use = LeaseUse::Holds(version);
         } else {
             self.request_lease(now, read);
         }
@@ -123,7 +123,7 @@ impl Coordinator {
             && self.is_past_quiet(now)
             && self.leases.held.reclaim_expired(now.at)
         {
-            read.leasing = Leasing::Requesting { sent: now, term: self.config.drift_max };
+            read.lease_use = LeaseUse::Requesting { sent: now, term: self.config.drift_max };
         }
     }
 
@@ -164,17 +164,17 @@ impl Coordinator {
     }
 
     /// Stores the lease that a read requested, after a majority has agreed on `record`.
-    pub(super) fn keep_lease(&mut self, id: OpId, record: Option<&Archive>) {
+    pub(super) fn store_lease(&mut self, id: OpId, record: Option<&Archive>) {
         let Some(OperationState::Read(read)) = self.ops.get(id) else { return };
-        let Leasing::Requesting { sent, term } = read.leasing else { return };
+        let LeaseUse::Requesting { sent, term } = read.lease_use else { return };
         let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
         let version = rank_of(record.as_ref()).version;
         let key = (read.common.token, Rc::clone(&read.common.key));
-        self.leases.held.hold(key, read.targets.since(), version, sent, term);
+        self.leases.held.insert_lease(key, read.targets.since(), version, sent, term);
     }
 
     /// Handles a reply that names a lease, or that parked replies may be waiting for.
-    pub(super) fn on_answer_with_leases(
+    pub(super) fn on_reply_with_leases(
         &mut self,
         now: Now,
         from: NodeId,
@@ -194,19 +194,19 @@ impl Coordinator {
             let record = mutation.map(|it| Rc::new(mutation::encode(it)));
             let _charge = charge_for(&self.account, record.as_ref());
             // The operation times out by then, however long the peer claims that the lease lasts.
-            let until = now.at + left(lease).min(self.config.request_timeout);
+            let until = now.at + time_left(lease).min(self.config.request_timeout);
             let holder = lease.holder;
             self.leases.park(Parked { from, reply, record, _charge, holder, until, repair: None });
         } else {
-            self.take_answer(now, from, reply, mutation);
+            self.route_reply(now, from, reply, mutation);
         }
         self.release(now, request);
     }
 
     /// Delivers the parked replies whose leases have expired.
-    pub(super) fn end_leases(&mut self, now: Now) {
+    pub(super) fn expire_leases(&mut self, now: Now) {
         while let Some((_, request, from)) =
-            self.leases.ends.first().copied().filter(|(at, ..)| *at <= now.at)
+            self.leases.expiries.first().copied().filter(|(at, ..)| *at <= now.at)
         {
             let parked = self.leases.take(request, |it| it.from == from).expect("it is parked");
             probe!(self.waits_for(request, parked.holder), "a lease was waited out");
@@ -218,7 +218,9 @@ impl Coordinator {
     /// Delivers the parked replies to `request` that no longer need to wait.
     fn release(&mut self, now: Now, request: RequestId) {
         let mut at = 0;
-        while let Some(parked) = self.leases.parked.get(&request).and_then(|all| all.get(at)) {
+        while let Some(parked) =
+            self.leases.parked.get(&request).and_then(|replies| replies.get(at))
+        {
             let (from, holder, kind) = (parked.from, parked.holder, parked.reply.kind);
             let is_promise =
                 matches!(kind, ReplyKind::Promised { .. } | ReplyKind::PromisedBrief { .. });
@@ -271,7 +273,7 @@ impl Coordinator {
     fn unpark(&mut self, now: Now, parked: &Parked, kind: ReplyKind) {
         let record = parked.record.as_ref();
         let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
-        self.take_answer(now, parked.from, Reply { kind, ..parked.reply }, record.as_ref());
+        self.route_reply(now, parked.from, Reply { kind, ..parked.reply }, record.as_ref());
     }
 
     fn waits_for(&self, request: RequestId, holder: NodeId) -> bool {
@@ -283,27 +285,31 @@ impl Coordinator {
     /// linearizable reads.
     fn status_of(&self, request: RequestId, node: NodeId) -> Option<Option<Status>> {
         let (id, attempt) = op_of(request);
-        let (targets, present, respects) = match (self.rounds.get(&id), self.ops.get_ref(id)) {
+        let (targets, present, honors_leases) = match (self.rounds.get(&id), self.ops.get_ref(id)) {
             (Some(round), _) => {
-                let is_asking = matches!(round.phase, Phase::Preparing | Phase::Accepting);
-                (&round.targets, round.attempt, is_asking)
+                let is_in_flight = matches!(round.phase, Phase::Preparing | Phase::Accepting);
+                (&round.targets, round.attempt, is_in_flight)
             }
             (_, Some(OperationState::Write(write))) => {
                 (&write.targets, write.attempt, write.common.level != Level::One)
             }
             (_, Some(OperationState::Read(read))) => {
-                let is_own = matches!(read.leasing, Leasing::Holds(_));
-                (&read.targets, read.attempt, read.common.level == Level::Linearizable && !is_own)
+                let is_lease_read = matches!(read.lease_use, LeaseUse::Holds(_));
+                (
+                    &read.targets,
+                    read.attempt,
+                    read.common.level == Level::Linearizable && !is_lease_read,
+                )
             }
             _ => return None,
         };
         // A holder that has a newer record cannot serve the older one under its lease either.
         let as_yes = |status| if status == Status::Superseded { Status::Yes } else { status };
-        (respects && present == attempt).then(|| targets.status(node).map(as_yes))
+        (honors_leases && present == attempt).then(|| targets.status(node).map(as_yes))
     }
 }
 
 /// Returns the time until a lease expires.
-pub(super) fn left(lease: Lease) -> Duration {
+pub(super) fn time_left(lease: Lease) -> Duration {
     Duration::from_millis(lease.left_ms.into())
 }

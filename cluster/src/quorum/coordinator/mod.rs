@@ -53,7 +53,7 @@ use super::account::Account;
 use super::catch_up::{CatchUp, Missed};
 use super::op::{ClientId, Common, Level, OpId, OperationKind, Outcome, Status, Targets, Why};
 use super::pipelines::Pipelines;
-use super::read::Leasing;
+use super::read::LeaseUse;
 use super::round::Round;
 use super::unconfirmed::Unconfirmed;
 use super::{Archive, View};
@@ -355,7 +355,7 @@ impl Coordinator {
         let id = self.ops.add();
         self.skew.mark(id, now.at);
         self.stats.begun += 1;
-        let until = now.at + self.config.request_timeout;
+        let deadline = now.at + self.config.request_timeout;
         let value_bytes = match &work {
             OperationKind::Write(draft) => {
                 assert_eq!(draft.mutation().key, key, "a write is for its operation's key");
@@ -372,14 +372,14 @@ impl Coordinator {
             return id;
         }
         let charge = Some(self.account.charge(bytes));
-        let common = Common { token, key: Rc::from(key), client, level, until, charge };
+        let common = Common { token, key: Rc::from(key), client, level, deadline, charge };
         let waiting = match work {
             OperationKind::Read => Waiting::Read,
             OperationKind::Write(draft) if level != Level::Linearizable => Waiting::Write(draft),
             OperationKind::Write(draft) => Waiting::Change(ChangeKind::Put(draft)),
             OperationKind::Change => Waiting::Change(ChangeKind::Driver),
         };
-        if self.clocks.is_waited_for() {
+        if self.clocks.has_waiters() {
             self.wait_for_clocks(now, id, common, waiting);
         } else {
             self.start_in_order(now, id, common, waiting);
@@ -427,8 +427,8 @@ impl Coordinator {
         let set = view.placement.set(token);
         match reachable(view, set, quorum_of(set)) {
             Ok(targets) => Some(targets),
-            Err(why) => {
-                self.done(id, Outcome::NotApplied(why));
+            Err(error) => {
+                self.done(id, Outcome::NotApplied(error));
                 None
             }
         }
@@ -441,7 +441,7 @@ impl Coordinator {
     /// Sends an operation or a round to the replicas that have not received it yet.
     fn send(&mut self, now: Now, id: OpId, mutation: Archive) {
         let entry = if self.rounds.contains_key(&id) { None } else { self.ops.get(id) };
-        let asks_for_lease = matches!(&entry, Some(OperationState::Read(it)) if matches!(it.leasing, Leasing::Requesting { .. }));
+        let wants_lease = matches!(&entry, Some(OperationState::Read(it)) if matches!(it.lease_use, LeaseUse::Requesting { .. }));
         let (targets, attempt, kind) = match entry {
             Some(OperationState::Write(write)) => {
                 (&mut write.targets, write.attempt, PeerRequestKind::Write)
@@ -454,16 +454,15 @@ impl Coordinator {
         };
         let mut targets = std::mem::take(targets);
         let ask = PeerRequest { request: request_of(id, attempt), epoch: targets.since(), kind };
-        let for_others =
-            asks_for_lease.then(|| (PeerRequestKind::ReadForLease, Rc::clone(&mutation)));
-        self.send_to(&mut targets, ask, mutation, for_others);
-        let again = targets.needs_retry();
+        let brief = wants_lease.then(|| (PeerRequestKind::ReadForLease, Rc::clone(&mutation)));
+        self.send_to(&mut targets, ask, mutation, brief);
+        let must_retry = targets.needs_retry();
         match self.ops.get(id) {
             Some(OperationState::Write(write)) => write.targets = targets,
             Some(OperationState::Read(read)) => read.targets = targets,
             _ => unreachable!("the operation is open"),
         }
-        if again {
+        if must_retry {
             self.retries.add(now.at + RETRY_DELAY, id);
         }
     }
@@ -481,7 +480,7 @@ impl Coordinator {
             let is_reachable = self.view.as_ref().is_some_and(|view| view.reachable.contains(node));
             match status {
                 Status::Unsent | Status::RetryPending(_) if is_reachable => {
-                    *status = Status::Asked;
+                    *status = Status::Sent;
                     to.push(*node);
                 }
                 _ => {}
@@ -493,7 +492,7 @@ impl Coordinator {
     }
 
     /// Handles a replica's reply. `mutation` is the accompanying record.
-    pub fn on_answer(
+    pub fn on_reply(
         &mut self,
         now: Now,
         from: NodeId,
@@ -501,18 +500,18 @@ impl Coordinator {
         mutation: Option<&Mutation<'_>>,
     ) {
         self.assert_drained();
-        self.skew.note_answer(now.at, from, op_of(reply.request).0);
+        self.skew.record_reply(now.at, from, op_of(reply.request).0);
         self.start_if_clocks_known(now);
         if reply.lease.is_some() || self.leases.has_parked() {
-            self.on_answer_with_leases(now, from, reply, mutation);
+            self.on_reply_with_leases(now, from, reply, mutation);
         } else {
-            self.take_answer(now, from, reply, mutation);
+            self.route_reply(now, from, reply, mutation);
         }
         self.end_event();
     }
 
     /// Routes a reply to its operation.
-    fn take_answer(
+    fn route_reply(
         &mut self,
         now: Now,
         from: NodeId,
@@ -521,14 +520,14 @@ impl Coordinator {
     ) {
         let (id, attempt) = op_of(reply.request);
         if let Some(sequence) = self.unconfirmed.take(from, reply.request) {
-            self.on_settled_answer(now, from, reply, sequence);
+            self.on_settled_reply(now, from, reply, sequence);
         } else if self.rounds.contains_key(&id) {
-            self.on_round_answer(now, id, attempt, from, reply, mutation);
+            self.on_round_reply(now, id, attempt, from, reply, mutation);
         } else {
             match self.ops.get(id) {
-                Some(OperationState::Write(_)) => self.on_write_answer(now, from, reply, mutation),
+                Some(OperationState::Write(_)) => self.on_write_reply(now, from, reply, mutation),
                 Some(OperationState::Read(read)) if read.attempt == attempt => {
-                    self.on_read_answer(now, id, from, reply, mutation);
+                    self.on_read_reply(now, id, from, reply, mutation);
                 }
                 Some(OperationState::Repair(peer, _)) if *peer == from => {
                     // A preempted write is obsolete: a newer version was promised or accepted and
@@ -537,10 +536,10 @@ impl Coordinator {
                         reply.kind,
                         ReplyKind::Written { .. } | ReplyKind::Preempted { .. }
                     );
-                    self.end_repair(now, id, is_confirmed);
+                    self.complete_repair(now, id, is_confirmed);
                 }
                 Some(_) => {}
-                None => self.on_late_answer(id, from, reply, mutation),
+                None => self.on_late_reply(id, from, reply, mutation),
             }
         }
     }
@@ -548,7 +547,7 @@ impl Coordinator {
     /// Records the wall time in another node's frame. Call this before handling the replies in that
     /// frame.
     pub fn on_heard(&mut self, now: Now, from: NodeId, remote: WallTime) {
-        self.skew.note(now, from, remote);
+        self.skew.record_reading(now, from, remote);
     }
 
     /// Runs the retries and timeouts that are due.
@@ -558,16 +557,16 @@ impl Coordinator {
             self.retry(now, id);
         }
         for id in self.ops.ids() {
-            match self.ops.get(id).and_then(|entry| entry.until()) {
+            match self.ops.get(id).and_then(|entry| entry.deadline()) {
                 None => {}
                 // Later operations have later deadlines.
-                Some(until) if until > now.at => break,
+                Some(deadline) if deadline > now.at => break,
                 Some(_) => self.expire(now, id),
             }
         }
         // Runs after the timeouts, because a reply is never parked beyond its operation's deadline.
-        self.end_leases(now);
-        while let Some((peer, sequence)) = self.unconfirmed.pop_late(now.at) {
+        self.expire_leases(now);
+        while let Some((peer, sequence)) = self.unconfirmed.pop_expired(now.at) {
             self.catch_up.missed(peer, sequence);
         }
         self.late.expire(now.at);
@@ -582,26 +581,26 @@ impl Coordinator {
         match self.ops.get(id) {
             Some(OperationState::Write(write)) => {
                 let progress = write.on_timeout();
-                self.on_writing(now, id, progress);
+                self.on_write_progress(now, id, progress);
             }
             Some(OperationState::Read(read)) => {
                 let progress = read.on_timeout();
-                self.on_reading(now, id, progress);
+                self.on_read_progress(now, id, progress);
             }
             Some(OperationState::Waiting(common, _)) => {
                 let key = Rc::clone(&common.key);
                 if let Some((_, queue)) = self.keys.get_mut(&key) {
                     queue.retain(|it| *it != id);
                 }
-                let why = if self.clocks.forget(id) {
+                let error = if self.clocks.dequeue(id) {
                     Why::ClocksUnheard
                 } else {
                     Why::TimedOut { answered: 0, needed: 1 }
                 };
-                self.done(id, Outcome::NotApplied(why));
+                self.done(id, Outcome::NotApplied(error));
             }
             Some(OperationState::Change(..)) => self.expire_change(now, id),
-            Some(OperationState::Repair(..)) => self.end_repair(now, id, false),
+            Some(OperationState::Repair(..)) => self.complete_repair(now, id, false),
             Some(OperationState::Round) | None => {}
         }
     }
@@ -696,11 +695,11 @@ const fn first_op(seed: u64) -> u64 {
 
 /// Returns the replicas of a key, or an error if fewer are reachable than the quorum requires.
 fn reachable(view: &View, set: &ReplicaSet, quorum: Quorum) -> Result<(Targets, Quorum), Why> {
-    let mut asked = Targets::new(set);
-    for (node, status) in &mut asked.nodes {
-        *status = if view.reachable.contains(node) { Status::Asked } else { Status::Unsent };
+    let mut sent = Targets::new(set);
+    for (node, status) in &mut sent.nodes {
+        *status = if view.reachable.contains(node) { Status::Sent } else { Status::Unsent };
     }
-    match asked.shortfall(quorum, |it| it == Status::Asked) {
+    match sent.shortfall(quorum, |it| it == Status::Sent) {
         None => Ok((Targets::new(set), quorum)),
         Some((reachable, needed)) => Err(Why::TooFew { reachable, needed }),
     }

@@ -37,12 +37,12 @@ pub(super) enum Waiting {
 
 impl OperationState {
     /// Returns the deadline, or `None` for a round, which completes with its operations.
-    pub(super) fn until(&self) -> Option<Instant> {
+    pub(super) fn deadline(&self) -> Option<Instant> {
         match self {
-            Self::Waiting(common, _) | Self::Change(common, _) => Some(common.until),
-            Self::Write(write) => Some(write.common.until),
-            Self::Read(read) => Some(read.common.until),
-            Self::Repair(_, until) => Some(*until),
+            Self::Waiting(common, _) | Self::Change(common, _) => Some(common.deadline),
+            Self::Write(write) => Some(write.common.deadline),
+            Self::Read(read) => Some(read.common.deadline),
+            Self::Repair(_, deadline) => Some(*deadline),
             Self::Round => None,
         }
     }
@@ -50,7 +50,7 @@ impl OperationState {
 
 /// All in-flight operations.
 pub(super) struct Ops {
-    places: VecDeque<Option<Box<OperationState>>>,
+    entries: VecDeque<Option<Box<OperationState>>>,
     /// ID of the first entry.
     base: u64,
     count: usize,
@@ -59,48 +59,48 @@ pub(super) struct Ops {
 impl Ops {
     /// Creates an empty table whose first ID is `first`.
     pub(super) const fn new(first: u64) -> Self {
-        Self { places: VecDeque::new(), base: first, count: 0 }
+        Self { entries: VecDeque::new(), base: first, count: 0 }
     }
 
     /// Allocates a new ID with an empty entry.
     pub(super) fn add(&mut self) -> OpId {
-        self.places.push_back(None);
-        OpId(self.base + self.places.len() as u64 - 1)
+        self.entries.push_back(None);
+        OpId(self.base + self.entries.len() as u64 - 1)
     }
 
     /// Sets or replaces the entry for `id`.
     pub(super) fn put(&mut self, id: OpId, entry: OperationState) {
         let index = self.index(id).expect("an in-flight operation has an entry");
-        let before = self.places[index].replace(Box::new(entry));
-        self.count += usize::from(before.is_none());
+        let previous = self.entries[index].replace(Box::new(entry));
+        self.count += usize::from(previous.is_none());
     }
 
     /// Removes and returns the entry for `id`.
     pub(super) fn take(&mut self, id: OpId) -> Option<OperationState> {
         let index = self.index(id)?;
-        let entry = self.places[index].take()?;
+        let entry = self.entries[index].take()?;
         self.count -= 1;
         Some(*entry)
     }
 
     pub(super) fn get(&mut self, id: OpId) -> Option<&mut OperationState> {
         let index = self.index(id)?;
-        self.places[index].as_deref_mut()
+        self.entries[index].as_deref_mut()
     }
 
     /// Like [`Ops::get`], but returns a shared reference.
     pub(super) fn get_ref(&self, id: OpId) -> Option<&OperationState> {
-        self.places[self.index(id)?].as_deref()
+        self.entries[self.index(id)?].as_deref()
     }
 
     fn index(&self, id: OpId) -> Option<usize> {
         let index = usize::try_from(id.0.checked_sub(self.base)?).ok()?;
-        (index < self.places.len()).then_some(index)
+        (index < self.entries.len()).then_some(index)
     }
 
     /// Returns all IDs in the window, including those of completed operations.
     pub(super) fn ids(&self) -> impl Iterator<Item = OpId> + use<> {
-        (self.base..self.base + self.places.len() as u64).map(OpId)
+        (self.base..self.base + self.entries.len() as u64).map(OpId)
     }
 
     /// Returns the number of operations that have not completed.
@@ -111,15 +111,15 @@ impl Ops {
     /// Returns the deadline of the first operation that has one. Later operations have later
     /// deadlines.
     pub(super) fn due_at(&self) -> Option<Instant> {
-        self.places.iter().flatten().find_map(|entry| entry.until())
+        self.entries.iter().flatten().find_map(|entry| entry.deadline())
     }
 
     /// Drops the empty entries before the oldest in-flight operation.
     pub(super) fn trim(&mut self) {
-        while let Some(None) = self.places.front() {
-            self.places.pop_front();
+        while let Some(None) = self.entries.front() {
+            self.entries.pop_front();
             self.base += 1;
         }
-        assert!(self.count <= self.places.len());
+        assert!(self.count <= self.entries.len());
     }
 }

@@ -17,10 +17,10 @@ impl Coordinator {
         &mut self,
         now: Now,
         common: &Common,
-        mut ended: OpId,
+        mut completed: OpId,
     ) -> Option<(OpId, WriteProgress)> {
         loop {
-            let id = self.pipelines.remove(common, ended)?;
+            let id = self.pipelines.remove(common, completed)?;
             match self.ops.get(id) {
                 Some(OperationState::Write(write)) => {
                     write.is_blocked = false;
@@ -29,12 +29,12 @@ impl Coordinator {
                 Some(OperationState::Read(read)) => {
                     read.is_blocked = false;
                     let progress = read.evaluate();
-                    self.on_reading(now, id, progress);
+                    self.on_read_progress(now, id, progress);
                 }
                 // The entry belonged to a read that timed out.
                 _ => {}
             }
-            ended = id;
+            completed = id;
         }
     }
 
@@ -49,8 +49,10 @@ impl Coordinator {
         // Under a steady stream of consensus rounds, a version is obsolete by the time it arrives.
         // From the second retry on, the version therefore leads the clock by the write's elapsed
         // time, so that the next round is ordered after it.
-        let elapsed =
-            self.config.request_timeout.saturating_sub(write.common.until.saturating_since(now.at));
+        let elapsed = self
+            .config
+            .request_timeout
+            .saturating_sub(write.common.deadline.saturating_since(now.at));
         let lead = if write.was_retried() {
             elapsed.min(self.config.drift_max / 4)
         } else {

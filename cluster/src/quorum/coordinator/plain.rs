@@ -3,8 +3,8 @@
 use std::rc::Rc;
 
 use super::super::expiry;
-use super::super::op::{Common, Level, OpId, Outcome, ReplicaCopy, Status, Targets, Why};
-use super::super::read::{Leasing, QuorumRead, ReadProgress};
+use super::super::op::{Common, Level, OpId, Outcome, ReplicaRecord, Status, Targets, Why};
+use super::super::read::{LeaseUse, QuorumRead, ReadProgress};
 use super::super::write::{QuorumWrite, WriteProgress};
 use super::changes::ChangeKind;
 use super::ops::{OperationState, Waiting};
@@ -57,11 +57,11 @@ impl Coordinator {
         let (level, rule) = (common.level, self.rule());
         let quorum_of = |set: &ReplicaSet| Quorum::to_write(level, set, rule);
         let Some((targets, quorum)) = self.targets(id, common.token, quorum_of) else { return };
-        if !self.has_heard_clocks(now) {
+        if !self.may_issue_versions(now) {
             return self.wait_for_clocks(now, id, common, Waiting::Write(draft));
         }
-        if let Some(why) = self.clock_error(now) {
-            return self.done(id, Outcome::NotApplied(why));
+        if let Some(error) = self.clock_error(now) {
+            return self.done(id, Outcome::NotApplied(error));
         }
         let version = self.clock.tick_plain(now.timestamp());
         let mut write = QuorumWrite::new(common, targets, quorum, draft, version);
@@ -73,7 +73,7 @@ impl Coordinator {
 
     /// Handles a reply to any attempt of a write. `newer` is the record that superseded the write
     /// on the replica.
-    pub(super) fn on_write_answer(
+    pub(super) fn on_write_reply(
         &mut self,
         now: Now,
         from: NodeId,
@@ -96,7 +96,7 @@ impl Coordinator {
         let newer = newer.unwrap_or(Version::ZERO);
         let progress = match (status, write.attempt == attempt) {
             (Status::Superseded, true) => write.on_superseded(from, newer),
-            (_, true) => write.on_answer(from, status, replaced),
+            (_, true) => write.on_reply(from, status, replaced),
             (Status::Yes | Status::Superseded, false) => {
                 return write.on_earlier_reply(attempt, from, newer);
             }
@@ -105,13 +105,18 @@ impl Coordinator {
         if matches!(status, Status::RetryPending(_)) {
             self.retries.add(now.at + RETRY_DELAY, id);
         }
-        self.on_writing(now, id, progress);
+        self.on_write_progress(now, id, progress);
     }
 
-    pub(super) fn on_writing(&mut self, now: Now, mut id: OpId, mut progress: WriteProgress) {
+    pub(super) fn on_write_progress(
+        &mut self,
+        now: Now,
+        mut id: OpId,
+        mut progress: WriteProgress,
+    ) {
         // Completing one write may decide every later operation in its pipeline.
         while let WriteProgress::Decided(outcome) = progress {
-            let common = self.end_write(now, id, outcome);
+            let common = self.complete_write(now, id, outcome);
             let Some(next) = self.advance_pipeline(now, &common, id) else { return };
             (id, progress) = next;
         }
@@ -124,20 +129,20 @@ impl Coordinator {
 
     /// Completes a write. It is logged for catch-up only if a replica confirmed it. Replaying any
     /// other write could make it appear after a deletion that found it on no replica.
-    fn end_write(&mut self, now: Now, id: OpId, outcome: Outcome) -> Common {
+    fn complete_write(&mut self, now: Now, id: OpId, outcome: Outcome) -> Common {
         let Some(OperationState::Write(mut write)) = self.ops.take(id) else {
             unreachable!("the operation is a write")
         };
-        if write.targets.yes() > 0 {
+        if write.targets.ack_count() > 0 {
             let sequence = self.log(write.proposed());
             let request = request_of(id, write.attempt);
-            self.settle(now, &write.targets, request, sequence, write.common.until);
+            self.settle(now, &write.targets, request, sequence, write.common.deadline);
         }
         self.report(id, outcome);
         write.common
     }
 
-    pub(super) fn on_read_answer(
+    pub(super) fn on_read_reply(
         &mut self,
         now: Now,
         id: OpId,
@@ -146,29 +151,30 @@ impl Coordinator {
         mutation: Option<&Mutation<'_>>,
     ) {
         let Some(OperationState::Read(read)) = self.ops.get(id) else { return };
-        if let Leasing::Holds(version) = read.leasing {
+        if let LeaseUse::Holds(version) = read.lease_use {
             return self.on_lease_read_reply(now, id, version, reply, mutation);
         }
         let progress = match reply.kind {
             ReplyKind::Found { is_in_order } => {
                 let own = || self.view.as_ref().and_then(|view| view.own);
-                if let Leasing::Requesting { term, .. } = &mut read.leasing
+                if let LeaseUse::Requesting { term, .. } = &mut read.lease_use
                     && own() != Some(from)
                 {
                     match reply.lease.filter(|lease| own() == Some(lease.holder)) {
-                        Some(lease) => *term = leases::left(lease).min(*term),
-                        None => read.leasing = Leasing::No,
+                        Some(lease) => *term = leases::time_left(lease).min(*term),
+                        None => read.lease_use = LeaseUse::No,
                     }
                 }
                 // A later write by this client must get a higher version. A timestamp too far ahead
                 // is ignored, because no replica would accept it.
-                let seen = mutation.map_or(Timestamp::ZERO, |mutation| mutation.version.timestamp);
-                let _ = self.clock.observe(seen, now.wall);
+                let observed =
+                    mutation.map_or(Timestamp::ZERO, |mutation| mutation.version.timestamp);
+                let _ = self.clock.observe(observed, now.wall);
                 let rank = expiry::rank_of(mutation);
-                let record = mutation.filter(|_| read.wants(rank));
+                let record = mutation.filter(|_| read.needs_record(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
                 let charge = charge_for(&self.account, record.as_ref());
-                read.on_replica_record(ReplicaCopy { from, rank, is_in_order, record, charge })
+                read.on_replica_record(ReplicaRecord { from, rank, is_in_order, record, charge })
             }
             ReplyKind::Refused { reason, .. } => {
                 let status = status_of(reason);
@@ -180,21 +186,21 @@ impl Coordinator {
             }
             _ => return,
         };
-        self.on_reading(now, id, progress);
+        self.on_read_progress(now, id, progress);
     }
 
-    pub(super) fn on_reading(&mut self, now: Now, id: OpId, progress: ReadProgress) {
+    pub(super) fn on_read_progress(&mut self, now: Now, id: OpId, progress: ReadProgress) {
         match progress {
             ReadProgress::Pending => return,
             ReadProgress::Decided(record) => {
                 if self.config.has_read_leases {
-                    self.keep_lease(id, record.as_ref());
+                    self.store_lease(id, record.as_ref());
                 }
                 if !self.report_record(now, id, record) {
                     return;
                 }
             }
-            ReadProgress::Failed(why) => self.report(id, Outcome::NotApplied(why)),
+            ReadProgress::Failed(error) => self.report(id, Outcome::NotApplied(error)),
             ReadProgress::Disagreed => {
                 self.stats.long_reads += 1;
                 let Some(OperationState::Read(read)) = self.ops.take(id) else { return };
@@ -214,8 +220,8 @@ impl Coordinator {
             unreachable!("the operation is a read")
         };
         let level = read.common.level;
-        match self.is_over(now, record.as_ref()) {
-            Err(why) => self.report(id, Outcome::NotApplied(why)),
+        match self.is_expired(now, record.as_ref()) {
+            Err(error) => self.report(id, Outcome::NotApplied(error)),
             Ok(true) if level == Level::Linearizable => {
                 self.stats.long_reads += 1;
                 let Some(OperationState::Read(read)) = self.ops.take(id) else {
@@ -225,7 +231,7 @@ impl Coordinator {
                 return false;
             }
             Ok(_) => {
-                let record = expiry::judged(record, now.wall);
+                let record = expiry::apply_expiry(record, now.wall);
                 self.outputs.push_back(CoordinatorOutput::Record { op: id, record });
             }
         }
@@ -234,10 +240,10 @@ impl Coordinator {
 
     /// Returns true if a record has expired. Fails if this node's clock is too far off to decide,
     /// because the expiry lies between its time and that of most other clocks.
-    pub(super) fn is_over(&self, now: Now, record: Option<&Archive>) -> Result<bool, Why> {
+    pub(super) fn is_expired(&self, now: Now, record: Option<&Archive>) -> Result<bool, Why> {
         let Some(expires_at) = expiry::expiry_of(record) else { return Ok(false) };
         let drift_max = self.config.drift_max;
-        if expiry::is_archive_over(record, now.wall) {
+        if expiry::is_archive_expired(record, now.wall) {
             let is_ahead = self.skew.is_ahead(now, drift_max);
             return if is_ahead { Err(Why::ClockAhead) } else { Ok(true) };
         }

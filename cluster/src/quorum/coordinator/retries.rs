@@ -21,11 +21,11 @@ pub(super) struct Retries {
 impl Retries {
     /// Schedules a retry unless an earlier one is already scheduled.
     pub(super) fn add(&mut self, at: Instant, id: OpId) {
-        if let Some(known) = self.by_op.get(&id).copied() {
-            if known <= at {
+        if let Some(scheduled) = self.by_op.get(&id).copied() {
+            if scheduled <= at {
                 return;
             }
-            self.by_time.remove(&(known, id));
+            self.by_time.remove(&(scheduled, id));
         }
         self.by_op.insert(id, at);
         self.by_time.insert((at, id));

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use super::super::account::{Account, Charge};
-use super::super::op::{OpId, ReplicaCopy, Status, Targets};
+use super::super::op::{OpId, ReplicaRecord, Status, Targets};
 use super::super::read::{QuorumRead, ReadProgress};
 use super::super::{Archive, expiry};
 use super::{Coordinator, CoordinatorOutput, status_of};
@@ -34,8 +34,8 @@ impl LateReads {
     fn insert(&mut self, id: OpId, read: QuorumRead) {
         assert!(read.is_decided);
         self.bytes += read.record_bytes();
-        let before = self.reads.insert(id, read);
-        assert!(before.is_none(), "a read is decided once");
+        let previous = self.reads.insert(id, read);
+        assert!(previous.is_none(), "a read is decided once");
         while self.reads.len() > LATE_COUNT_MAX || self.bytes > LATE_BYTES_MAX {
             self.pop_first();
         }
@@ -54,8 +54,8 @@ impl LateReads {
 
     /// Drops the reads whose deadlines have passed.
     pub(super) fn expire(&mut self, now: Instant) {
-        let is_late = |(_, read): (&OpId, &QuorumRead)| read.common.until <= now;
-        while self.reads.first_key_value().is_some_and(is_late) {
+        let is_overdue = |(_, read): (&OpId, &QuorumRead)| read.common.deadline <= now;
+        while self.reads.first_key_value().is_some_and(is_overdue) {
             self.pop_first();
         }
         assert_eq!(self.reads.is_empty(), self.bytes == 0);
@@ -76,13 +76,13 @@ impl Coordinator {
         targets: &Targets,
         request: RequestId,
         sequence: u64,
-        until: Instant,
+        deadline: Instant,
     ) {
         for (node, status) in &targets.nodes {
             let missed = match status {
                 Status::Yes | Status::Superseded => None,
-                Status::Asked if until > now.at => {
-                    self.unconfirmed.expect(*node, request, sequence, until)
+                Status::Sent if deadline > now.at => {
+                    self.unconfirmed.expect(*node, request, sequence, deadline)
                 }
                 _ => Some(sequence),
             };
@@ -93,13 +93,7 @@ impl Coordinator {
     }
 
     /// Handles a late reply to a decided write.
-    pub(super) fn on_settled_answer(
-        &mut self,
-        now: Now,
-        from: NodeId,
-        reply: Reply,
-        sequence: u64,
-    ) {
+    pub(super) fn on_settled_reply(&mut self, now: Now, from: NodeId, reply: Reply, sequence: u64) {
         match reply.kind {
             ReplyKind::Written { .. } | ReplyKind::Accepted => return,
             ReplyKind::Preempted { by } => drop(self.preempted(now, by.into())),
@@ -111,15 +105,15 @@ impl Coordinator {
     /// Repairs stale replicas, and retains the read while more replies may arrive.
     pub(super) fn settle_read(&mut self, now: Now, id: OpId, mut read: QuorumRead) {
         self.read_repair(&mut read);
-        let has_found = read.record_bytes() > 0;
-        if has_found && !read.targets.is_settled() && read.common.until > now.at {
+        let has_record = read.record_bytes() > 0;
+        if has_record && !read.targets.is_settled() && read.common.deadline > now.at {
             read.release_charges();
             self.late.insert(id, read);
         }
     }
 
     /// Handles a reply that may belong to a decided read.
-    pub(super) fn on_late_answer(
+    pub(super) fn on_late_reply(
         &mut self,
         id: OpId,
         from: NodeId,
@@ -130,9 +124,9 @@ impl Coordinator {
         let progress = match reply.kind {
             ReplyKind::Found { is_in_order } => {
                 let rank = expiry::rank_of(mutation);
-                let record = mutation.filter(|_| read.wants(rank));
+                let record = mutation.filter(|_| read.needs_record(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
-                read.on_replica_record(ReplicaCopy {
+                read.on_replica_record(ReplicaRecord {
                     from,
                     rank,
                     is_in_order,

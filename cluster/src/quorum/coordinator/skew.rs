@@ -34,9 +34,9 @@ use crate::model::NodeId;
 use crate::time::{Instant, Now, WallTime};
 
 /// Time for which a clock reading stays valid.
-const MEMORY: Duration = Duration::from_secs(10);
+const READING_TTL: Duration = Duration::from_secs(10);
 /// Minimum interval between recorded send times.
-const MARK_EVERY: Duration = Duration::from_millis(2);
+const MARK_INTERVAL: Duration = Duration::from_millis(2);
 /// Maximum number of recorded send times. A reply to a request older than all of them gives no
 /// upper bound.
 const MARK_COUNT_MAX: usize = 2_048;
@@ -46,13 +46,13 @@ type Offset = i64;
 
 /// Readings of one peer's clock.
 #[derive(Clone, Copy, Debug)]
-struct Heard {
+struct PeerClock {
     /// The last reading, and how far it was ahead of this node's wall clock.
     remote: WallTime,
     difference_ms: i64,
-    /// The greatest lower bound in the current half of [`MEMORY`] and in the previous half.
+    /// The greatest lower bound in the current half of [`READING_TTL`] and in the previous half.
     lower: [Option<Offset>; 2],
-    half_from: Instant,
+    half_started_at: Instant,
     /// The latest upper bound.
     upper: Option<(Offset, Instant)>,
 }
@@ -60,7 +60,7 @@ struct Heard {
 /// Bounds on the clocks of this node's peers.
 #[derive(Debug, Default)]
 pub(super) struct Skew {
-    heard: BTreeMap<NodeId, Heard>,
+    heard: BTreeMap<NodeId, PeerClock>,
     /// Request IDs with their send times. Higher IDs were sent later.
     marks: VecDeque<(OpId, Instant)>,
 }
@@ -69,7 +69,7 @@ impl Skew {
     /// Records that requests with IDs from `id` on are sent at `at` or later.
     pub(super) fn mark(&mut self, id: OpId, at: Instant) {
         assert!(self.marks.back().is_none_or(|(last, _)| *last < id), "operation IDs increase");
-        let is_due = |(_, last): &(OpId, Instant)| at.saturating_since(*last) >= MARK_EVERY;
+        let is_due = |(_, last): &(OpId, Instant)| at.saturating_since(*last) >= MARK_INTERVAL;
         if self.marks.back().is_none_or(is_due) {
             self.marks.push_back((id, at));
         }
@@ -79,19 +79,20 @@ impl Skew {
     }
 
     /// Records a peer's clock reading `remote` from a frame that was just received.
-    pub(super) fn note(&mut self, now: Now, from: NodeId, remote: WallTime) {
+    pub(super) fn record_reading(&mut self, now: Now, from: NodeId, remote: WallTime) {
         let lower = offset(remote, now.at);
-        let heard = self.heard.entry(from).or_insert(Heard {
+        let heard = self.heard.entry(from).or_insert(PeerClock {
             remote,
             difference_ms: 0,
             lower: [None; 2],
-            half_from: now.at,
+            half_started_at: now.at,
             upper: None,
         });
-        let halves = now.at.saturating_since(heard.half_from).as_nanos() / (MEMORY / 2).as_nanos();
+        let halves = now.at.saturating_since(heard.half_started_at).as_nanos()
+            / (READING_TTL / 2).as_nanos();
         if halves > 0 {
             heard.lower = [None, heard.lower[0].filter(|_| halves == 1)];
-            heard.half_from = now.at;
+            heard.half_started_at = now.at;
         }
         heard.lower[0] = heard.lower[0].max(Some(lower));
         heard.remote = remote;
@@ -99,7 +100,7 @@ impl Skew {
     }
 
     /// Records that the same frame contains a reply to `request`.
-    pub(super) fn note_answer(&mut self, now: Instant, from: NodeId, request: OpId) {
+    pub(super) fn record_reply(&mut self, now: Instant, from: NodeId, request: OpId) {
         let Some(heard) = self.heard.get_mut(&from) else { return };
         let next = self.marks.partition_point(|(id, _)| *id <= request);
         let Some((_, sent_at)) = next.checked_sub(1).and_then(|it| self.marks.get(it)) else {
@@ -123,38 +124,40 @@ impl Skew {
     /// behind this node.
     pub(super) fn is_ahead(&self, now: Now, drift_max: Duration) -> bool {
         let bound = offset(now.wall - drift_max, now.at);
-        let (mut count, mut behind) = (0, 0);
+        let (mut count, mut behind_count) = (0, 0);
         for (upper, at) in self.heard.values().filter_map(|heard| heard.upper) {
-            if now.at.saturating_since(at) <= MEMORY {
+            if now.at.saturating_since(at) <= READING_TTL {
                 count += 1;
-                behind += usize::from(upper < bound);
+                behind_count += usize::from(upper < bound);
             }
         }
-        behind * 2 > count
+        behind_count * 2 > count
     }
 
     /// Returns the number of peers whose recent readings prove that they are at most `drift_max`
     /// behind this node.
     pub(super) fn confirming_peer_count(&self, now: Now, drift_max: Duration) -> usize {
         let bound = offset(now.wall - drift_max, now.at);
-        let of_late = |heard: &&Heard| now.at.saturating_since(heard.half_from) <= MEMORY;
-        let heard = self.heard.values().filter(of_late);
+        let is_recent =
+            |heard: &&PeerClock| now.at.saturating_since(heard.half_started_at) <= READING_TTL;
+        let heard = self.heard.values().filter(is_recent);
         heard.filter(|heard| heard.lower.iter().flatten().any(|lower| *lower >= bound)).count()
     }
 
     /// Returns true if more than half of the recently sampled clocks are more than `drift_max`
     /// ahead of this node's and have reached at least `time` minus `drift_max`.
     pub(super) fn is_behind(&self, now: Now, drift_max: Duration, time: WallTime) -> bool {
-        let far = offset(now.wall + drift_max, now.at) + 1;
-        let bound = far.max(offset(time - drift_max, now.at));
-        let (mut count, mut beyond) = (0, 0);
+        let drift_bound = offset(now.wall + drift_max, now.at) + 1;
+        let bound = drift_bound.max(offset(time - drift_max, now.at));
+        let (mut count, mut ahead_count) = (0, 0);
         for heard in self.heard.values() {
-            if now.at.saturating_since(heard.half_from) <= MEMORY {
+            if now.at.saturating_since(heard.half_started_at) <= READING_TTL {
                 count += 1;
-                beyond += usize::from(heard.lower.iter().flatten().any(|lower| *lower >= bound));
+                ahead_count +=
+                    usize::from(heard.lower.iter().flatten().any(|lower| *lower >= bound));
             }
         }
-        beyond * 2 > count
+        ahead_count * 2 > count
     }
 
     /// Returns how far each peer's clock was ahead of this node's at the last reading, in
@@ -184,26 +187,33 @@ mod tests {
         Now::new(at, WallTime::from_millis(1_000_000_000 + at_ms + ahead_ms))
     }
 
-    /// Simulates a request and its reply with a one-way latency of `way_ms`.
-    fn ask(skew: &mut Skew, peer: u16, request: u64, at_ms: u64, way_ms: u64, ahead_ms: u64) {
+    /// Simulates a request and its reply with a one-way latency of `latency_ms`.
+    fn round_trip(
+        skew: &mut Skew,
+        peer: u16,
+        request: u64,
+        at_ms: u64,
+        latency_ms: u64,
+        ahead_ms: u64,
+    ) {
         skew.mark(OpId(request), now(at_ms, 0).at);
-        let read_at = now(at_ms + 2 * way_ms, ahead_ms);
-        skew.note(read_at, NodeId(peer), now(at_ms + way_ms, 0).wall);
-        skew.note_answer(read_at.at, NodeId(peer), OpId(request));
+        let read_at = now(at_ms + 2 * latency_ms, ahead_ms);
+        skew.record_reading(read_at, NodeId(peer), now(at_ms + latency_ms, 0).wall);
+        skew.record_reply(read_at.at, NodeId(peer), OpId(request));
     }
 
     #[test]
     fn majority_decides_that_clock_is_ahead() {
         let mut skew = Skew::default();
         assert!(!skew.is_ahead(now(0, 1_000), DRIFT_MAX), "no peer has reported its clock");
-        ask(&mut skew, 2, 1, 0, 1, 1_000);
+        round_trip(&mut skew, 2, 1, 0, 1, 1_000);
         assert!(skew.is_ahead(now(10, 1_000), DRIFT_MAX));
         assert!(!skew.is_ahead(now(10, 400), DRIFT_MAX), "it was set");
         skew.mark(OpId(2), now(10, 0).at);
-        skew.note(now(12, 1_000), NodeId(3), now(11, 1_000).wall);
-        skew.note_answer(now(12, 1_000).at, NodeId(3), OpId(2));
+        skew.record_reading(now(12, 1_000), NodeId(3), now(11, 1_000).wall);
+        skew.record_reply(now(12, 1_000).at, NodeId(3), OpId(2));
         assert!(!skew.is_ahead(now(20, 1_000), DRIFT_MAX), "one of two");
-        ask(&mut skew, 3, 3, 20, 1, 1_000);
+        round_trip(&mut skew, 3, 3, 20, 1, 1_000);
         assert!(skew.is_ahead(now(30, 1_000), DRIFT_MAX));
         assert!(!skew.is_ahead(now(11_000, 1_000), DRIFT_MAX), "that was long ago");
     }
@@ -212,7 +222,7 @@ mod tests {
     #[test]
     fn clock_jump_shows_against_earlier_samples() {
         let mut skew = Skew::default();
-        ask(&mut skew, 2, 1, 0, 1, 0);
+        round_trip(&mut skew, 2, 1, 0, 1, 0);
         assert!(!skew.is_ahead(now(5, 0), DRIFT_MAX));
         assert!(skew.is_ahead(now(5, 3_600_000), DRIFT_MAX));
         assert_eq!(skew.confirming_peer_count(now(5, 0), DRIFT_MAX), 1);
@@ -227,14 +237,14 @@ mod tests {
             |skew: &Skew, time_ms| skew.is_behind(now(100, 0), DRIFT_MAX, now(100, time_ms).wall);
         assert!(!is_behind(&skew, 0), "no peer has reported its clock");
         for (peer, ahead_ms) in [(2, 9_000), (3, 7_000), (4, 0)] {
-            skew.note(now(5, 0), NodeId(peer), now(5, ahead_ms).wall);
+            skew.record_reading(now(5, 0), NodeId(peer), now(5, ahead_ms).wall);
         }
         assert!(is_behind(&skew, 7_500));
         assert!(!is_behind(&skew, 7_501), "for one of three only");
-        skew.note(now(100, 0), NodeId(5), now(100, 0).wall);
+        skew.record_reading(now(100, 0), NodeId(5), now(100, 0).wall);
         assert!(!is_behind(&skew, 0), "two of four are not most");
         let mut close = Skew::default();
-        close.note(now(5, 0), NodeId(2), now(5, 500).wall);
+        close.record_reading(now(5, 0), NodeId(2), now(5, 500).wall);
         assert!(!is_behind(&close, 0), "clocks may differ by that");
     }
 
@@ -246,9 +256,9 @@ mod tests {
         // that are not replies.
         skew.mark(OpId(1), now(0, 0).at);
         for sent_at in [1, 100, 200] {
-            skew.note(now(3_200, 0), NodeId(2), now(sent_at, 0).wall);
-            skew.note_answer(now(3_200, 0).at, NodeId(2), OpId(1));
-            skew.note(now(3_200, 0), NodeId(3), now(sent_at, 0).wall);
+            skew.record_reading(now(3_200, 0), NodeId(2), now(sent_at, 0).wall);
+            skew.record_reply(now(3_200, 0).at, NodeId(2), OpId(1));
+            skew.record_reading(now(3_200, 0), NodeId(3), now(sent_at, 0).wall);
         }
         assert!(!skew.is_ahead(now(3_200, 0), DRIFT_MAX));
         assert_eq!(
@@ -256,8 +266,8 @@ mod tests {
             0,
             "no peer confirms the clock either"
         );
-        skew.note(now(3_201, 0), NodeId(2), now(3_200, 0).wall);
-        skew.note(now(3_300, 0), NodeId(2), now(1_000, 0).wall);
+        skew.record_reading(now(3_201, 0), NodeId(2), now(3_200, 0).wall);
+        skew.record_reading(now(3_300, 0), NodeId(2), now(1_000, 0).wall);
         assert_eq!(skew.confirming_peer_count(now(3_300, 0), DRIFT_MAX), 1, "the largest counts");
         assert_eq!(skew.confirming_peer_count(now(30_000, 0), DRIFT_MAX), 0, "that was long ago");
     }
@@ -270,8 +280,8 @@ mod tests {
             skew.mark(OpId(id), now(id * 2, 0).at);
         }
         assert!(skew.marks.len() <= MARK_COUNT_MAX);
-        skew.note(now(20_000, 0), NodeId(2), now(5, 0).wall);
-        skew.note_answer(now(20_000, 0).at, NodeId(2), OpId(1));
+        skew.record_reading(now(20_000, 0), NodeId(2), now(5, 0).wall);
+        skew.record_reply(now(20_000, 0).at, NodeId(2), OpId(1));
         assert!(!skew.is_ahead(now(20_000, 0), DRIFT_MAX), "it is not known when it was sent");
     }
 
@@ -281,12 +291,12 @@ mod tests {
         skew.mark(OpId(1), now(0, 0).at);
         skew.mark(OpId(2), now(3_000, 0).at);
         skew.mark(OpId(3), now(6_000, 0).at);
-        skew.note(now(6_001, 0), NodeId(2), now(3_001, 0).wall);
-        skew.note_answer(now(6_001, 0).at, NodeId(2), OpId(2));
+        skew.record_reading(now(6_001, 0), NodeId(2), now(3_001, 0).wall);
+        skew.record_reply(now(6_001, 0).at, NodeId(2), OpId(2));
         assert!(!skew.is_ahead(now(6_010, 501), DRIFT_MAX), "it may be 500 ms ahead only");
         assert!(skew.is_ahead(now(6_010, 502), DRIFT_MAX));
         // A reply to the first request gives a weaker bound.
-        skew.note_answer(now(6_002, 0).at, NodeId(2), OpId(1));
+        skew.record_reply(now(6_002, 0).at, NodeId(2), OpId(1));
         assert!(!skew.is_ahead(now(6_010, 3_501), DRIFT_MAX));
         assert!(skew.is_ahead(now(6_010, 3_502), DRIFT_MAX));
     }
@@ -294,21 +304,21 @@ mod tests {
     /// The greatest reading stays valid for between half and all of the sample lifetime.
     #[test]
     fn largest_sample_lasts_at_least_half_memory() {
-        let half = u64::try_from(MEMORY.as_millis()).unwrap() / 2;
+        let half = u64::try_from(READING_TTL.as_millis()).unwrap() / 2;
         let is_behind =
             |skew: &Skew, at_ms| skew.is_behind(now(at_ms, 0), DRIFT_MAX, WallTime::EPOCH);
         let mut skew = Skew::default();
-        skew.note(now(0, 0), NodeId(2), now(0, 9_000).wall);
+        skew.record_reading(now(0, 0), NodeId(2), now(0, 9_000).wall);
         for at_ms in [half - 1, half, 2 * half - 1] {
-            skew.note(now(at_ms, 0), NodeId(2), now(at_ms, 0).wall);
+            skew.record_reading(now(at_ms, 0), NodeId(2), now(at_ms, 0).wall);
             assert!(is_behind(&skew, at_ms), "{at_ms}");
         }
-        skew.note(now(2 * half, 0), NodeId(2), now(2 * half, 0).wall);
+        skew.record_reading(now(2 * half, 0), NodeId(2), now(2 * half, 0).wall);
         assert!(!is_behind(&skew, 2 * half));
         // The peer sends nothing for two halves.
         let mut skew = Skew::default();
-        skew.note(now(0, 0), NodeId(2), now(0, 9_000).wall);
-        skew.note(now(2 * half, 0), NodeId(2), now(2 * half, 0).wall);
+        skew.record_reading(now(0, 0), NodeId(2), now(0, 9_000).wall);
+        skew.record_reading(now(2 * half, 0), NodeId(2), now(2 * half, 0).wall);
         assert!(!is_behind(&skew, 2 * half));
     }
 
@@ -316,7 +326,7 @@ mod tests {
     fn lag_beyond_the_allowed_drift_is_noticed() {
         for (ahead_ms, is_behind) in [(500, false), (501, true)] {
             let mut skew = Skew::default();
-            skew.note(now(5, 0), NodeId(2), now(5, ahead_ms).wall);
+            skew.record_reading(now(5, 0), NodeId(2), now(5, ahead_ms).wall);
             assert_eq!(skew.is_behind(now(5, 0), DRIFT_MAX, WallTime::EPOCH), is_behind);
             // The clock is not behind with respect to a time that the other clocks have not
             // reached.
@@ -329,9 +339,9 @@ mod tests {
     fn clock_counts_as_heard_until_timeout() {
         let mut skew = Skew::default();
         let time = Duration::from_millis(100);
-        skew.note(now(5, 0), NodeId(2), now(5, 0).wall);
+        skew.record_reading(now(5, 0), NodeId(2), now(5, 0).wall);
         assert!(!skew.was_bounded(NodeId(2)), "it has answered nothing");
-        ask(&mut skew, 2, 1, 8, 1, 0);
+        round_trip(&mut skew, 2, 1, 8, 1, 0);
         assert!(skew.was_bounded(NodeId(2)) && !skew.was_bounded(NodeId(3)));
         assert!(skew.is_bounded_since(NodeId(2), now(109, 0).at, time));
         assert!(!skew.is_bounded_since(NodeId(2), now(110, 0).at, time));
@@ -341,9 +351,9 @@ mod tests {
     #[test]
     fn peers_ahead_are_shown_with_their_offset() {
         let mut skew = Skew::default();
-        skew.note(now(5, 100), NodeId(2), now(5, 0).wall);
-        skew.note(now(6, 0), NodeId(3), now(6, 0).wall);
-        skew.note(now(7, 0), NodeId(3), now(7, 30).wall);
+        skew.record_reading(now(5, 100), NodeId(2), now(5, 0).wall);
+        skew.record_reading(now(6, 0), NodeId(3), now(6, 0).wall);
+        skew.record_reading(now(7, 0), NodeId(3), now(7, 30).wall);
         assert_eq!(skew.iter().collect::<Vec<_>>(), [(NodeId(2), -100), (NodeId(3), 30)]);
     }
 

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use super::super::View;
 use super::super::op::{Common, OpId, Status, Targets};
-use super::super::read::Leasing;
+use super::super::read::LeaseUse;
 use super::super::round::{Phase, Round};
 use super::Coordinator;
 use super::ops::OperationState;
@@ -22,28 +22,29 @@ impl Coordinator {
     pub fn on_view(&mut self, now: Now, view: View) {
         self.assert_drained();
         if view.own.is_some() {
-            self.begin_quiet(now, &view);
+            self.start_quiet_period(now, &view);
         }
         // New writes must be newer than the last flush.
         self.clock.pass(view.topology.cleared().timestamp);
         let view = Rc::new(view);
-        let before = self.view.replace(Rc::clone(&view));
+        let previous = self.view.replace(Rc::clone(&view));
         if let Some(own) = view.own {
             self.clock.set_node(own);
         }
-        if let Some(before) = before {
-            assert!(before.epoch() <= view.epoch(), "a topology is followed by newer ones");
-            if before.epoch() != view.epoch() {
-                self.forget_stores(now, &before);
-                self.move_all(now);
+        if let Some(previous) = previous {
+            assert!(previous.epoch() <= view.epoch(), "a topology is followed by newer ones");
+            if previous.epoch() != view.epoch() {
+                self.discard_lost_stores(now, &previous);
+                self.retarget_all(now);
             }
-            let lost: Vec<NodeId> = before.reachable.difference(&view.reachable).copied().collect();
+            let lost: Vec<NodeId> =
+                previous.reachable.difference(&view.reachable).copied().collect();
             for node in lost {
-                self.lose(now, node);
+                self.discard_node(now, node);
             }
-            let found: Vec<NodeId> =
-                view.reachable.difference(&before.reachable).copied().collect();
-            for node in found {
+            let returned: Vec<NodeId> =
+                view.reachable.difference(&previous.reachable).copied().collect();
+            for node in returned {
                 self.find(now, node);
             }
         }
@@ -54,26 +55,26 @@ impl Coordinator {
     }
 
     /// Discards the replies of members with a new store, because they describe the lost one.
-    fn forget_stores(&mut self, now: Now, before: &View) {
+    fn discard_lost_stores(&mut self, now: Now, previous: &View) {
         let Some(view) = self.view.clone() else { return };
-        let has_lost = |member: &&Member| {
-            before.topology.member(member.id()).is_some_and(|it| it.store != member.store)
+        let has_new_store = |member: &&Member| {
+            previous.topology.member(member.id()).is_some_and(|it| it.store != member.store)
         };
-        for node in view.topology.members.iter().filter(has_lost).map(Member::node) {
+        for node in view.topology.members.iter().filter(has_new_store).map(Member::node) {
             for id in self.ops.ids() {
                 match self.ops.get(id) {
-                    Some(OperationState::Write(write)) => write.forget(node),
-                    Some(OperationState::Read(read)) => read.forget(node),
+                    Some(OperationState::Write(write)) => write.discard_reply(node),
+                    Some(OperationState::Read(read)) => read.discard_reply(node),
                     _ => {}
                 }
             }
-            self.lose(now, node);
+            self.discard_node(now, node);
         }
     }
 
     /// Retargets all operations to the replicas of a newer topology. A round restarts if its
     /// replicas or their stores have changed, or after a flush.
-    fn move_all(&mut self, now: Now) {
+    fn retarget_all(&mut self, now: Now) {
         let Some(view) = self.view.clone() else { return };
         let is_moved =
             |common: &Common, targets: &Targets| targets.since() != view.since(common.token);
@@ -84,28 +85,28 @@ impl Coordinator {
                 _ => false,
             };
             if moves {
-                self.move_op(now, id);
+                self.retarget_op(now, id);
             }
         }
         let is_moved = |round: &Round| is_moved(&round.common, &round.targets);
         let moved: Vec<OpId> =
             self.rounds.iter().filter(|(_, it)| is_moved(it)).map(|(id, _)| *id).collect();
         for id in moved {
-            self.move_round(now, id);
+            self.retarget_round(now, id);
         }
     }
 
     /// Retargets a read or write to the current replicas of its key.
-    fn move_op(&mut self, now: Now, id: OpId) {
+    fn retarget_op(&mut self, now: Now, id: OpId) {
         self.resend(now, id);
         match self.ops.get(id) {
             Some(OperationState::Write(write)) => {
                 let progress = write.evaluate();
-                self.on_writing(now, id, progress);
+                self.on_write_progress(now, id, progress);
             }
             Some(OperationState::Read(read)) => {
                 let progress = read.evaluate();
-                self.on_reading(now, id, progress);
+                self.on_read_progress(now, id, progress);
             }
             // A lease read was restarted and found too few replicas.
             None => {}
@@ -121,12 +122,12 @@ impl Coordinator {
             Some(OperationState::Write(write)) => {
                 let set = view.placement.set(write.common.token);
                 write.quorum = Quorum::to_write(write.common.level, set, rule);
-                write.move_to(set);
+                write.retarget(set);
                 write.proposed()
             }
             Some(OperationState::Read(read)) => {
                 // On a retry, replicas grant no lease, or one for a different replica set.
-                if let Leasing::Holds(_) = std::mem::replace(&mut read.leasing, Leasing::No) {
+                if let LeaseUse::Holds(_) = std::mem::replace(&mut read.lease_use, LeaseUse::No) {
                     return self.read_majority(now, id);
                 }
                 let set = view.placement.set(read.common.token);
@@ -135,9 +136,9 @@ impl Coordinator {
                 match own.filter(|_| read.quorum == Quorum::of(1)) {
                     Some(own) => {
                         read.targets = Targets::only(own, set);
-                        read.forget(own);
+                        read.discard_reply(own);
                     }
-                    None => read.move_to(set),
+                    None => read.retarget(set),
                 }
                 Rc::new(encode_key(&read.common.key, Version::ZERO))
             }
@@ -161,20 +162,20 @@ impl Coordinator {
     /// Sends the in-flight operations to a node that has become reachable, because the other
     /// replicas may not reply.
     fn find(&mut self, now: Now, node: NodeId) {
-        let is_unasked = |targets: &Targets| targets.status(node) == Some(Status::Unsent);
+        let is_unsent = |targets: &Targets| targets.status(node) == Some(Status::Unsent);
         for id in self.ops.ids() {
-            let can_ask = match self.ops.get(id) {
-                Some(OperationState::Write(write)) => is_unasked(&write.targets),
-                Some(OperationState::Read(read)) => is_unasked(&read.targets),
+            let must_send = match self.ops.get(id) {
+                Some(OperationState::Write(write)) => is_unsent(&write.targets),
+                Some(OperationState::Read(read)) => is_unsent(&read.targets),
                 _ => false,
             };
-            if can_ask {
+            if must_send {
                 self.resend(now, id);
             }
         }
-        let is_asking = |it: &Round| matches!(it.phase, Phase::Preparing | Phase::Accepting);
+        let is_in_flight = |it: &Round| matches!(it.phase, Phase::Preparing | Phase::Accepting);
         let rounds = self.rounds.iter();
-        let rounds = rounds.filter(|(_, it)| is_asking(it) && is_unasked(&it.targets));
+        let rounds = rounds.filter(|(_, it)| is_in_flight(it) && is_unsent(&it.targets));
         for id in rounds.map(|(id, _)| *id).collect::<Vec<OpId>>() {
             self.retry_round(now, id);
         }
@@ -183,28 +184,28 @@ impl Coordinator {
     /// Handles the loss of a node, whose outstanding requests will get no reply.
     pub fn on_lost(&mut self, now: Now, node: NodeId) {
         self.assert_drained();
-        self.lose(now, node);
+        self.discard_node(now, node);
         self.end_event();
     }
 
-    fn lose(&mut self, now: Now, node: NodeId) {
-        self.leases.lose(node);
+    fn discard_node(&mut self, now: Now, node: NodeId) {
+        self.leases.discard_node(node);
         for id in self.ops.ids() {
             match self.ops.get(id) {
                 Some(OperationState::Write(write))
-                    if write.targets.status(node) == Some(Status::Asked) =>
+                    if write.targets.status(node) == Some(Status::Sent) =>
                 {
-                    let progress = write.on_answer(node, Status::Lost, false);
-                    self.on_writing(now, id, progress);
+                    let progress = write.on_reply(node, Status::Lost, false);
+                    self.on_write_progress(now, id, progress);
                 }
                 Some(OperationState::Read(read))
-                    if read.targets.status(node) == Some(Status::Asked) =>
+                    if read.targets.status(node) == Some(Status::Sent) =>
                 {
                     let progress = read.on_failure(node, Status::Lost);
-                    self.on_reading(now, id, progress);
+                    self.on_read_progress(now, id, progress);
                 }
                 Some(OperationState::Repair(peer, _)) if *peer == node => {
-                    self.end_repair(now, id, false)
+                    self.complete_repair(now, id, false)
                 }
                 _ => {}
             }

@@ -44,13 +44,13 @@ impl Acceptor {
             started: WallTime::EPOCH,
             view: &self.view,
             replica_state: ReplicaState::Serving,
-            is_whole: &|_| false,
+            is_complete: &|_| false,
             wall,
         };
         let ask = PeerRequest { request: 1, epoch, kind };
         let (store, clock) = (&mut self.store, &mut self.clock);
-        let answer = self.replica.handle(store, clock, &context, ask, token, mutation);
-        answer.unwrap().reply.unwrap().kind
+        let response = self.replica.handle(store, clock, &context, ask, token, mutation);
+        response.unwrap().reply.unwrap().kind
     }
 
     fn ask(&mut self, kind: PeerRequestKind, version: u64) -> ReplyKind {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::kit::{CONFIG, Cluster, End, Node, is_acknowledged, text, value};
+use super::kit::{CONFIG, Cluster, Node, OpResult, is_acknowledged, text, value};
 use super::*;
 use crate::model::{Timestamp, Version};
 use crate::mutation::{self, Draft, Mutation};
@@ -18,7 +18,7 @@ fn write_is_read_at_every_node() {
         assert!(is_acknowledged(&cluster.write(1, b"k", b"one", level)), "{level:?}");
         for at in 1..=5 {
             assert_eq!(cluster.read(at, b"k", level), text("one"), "{level:?} at {at}");
-            assert_eq!(cluster.read(at, b"none", level), End::Value(None));
+            assert_eq!(cluster.read(at, b"none", level), OpResult::Value(None));
         }
     }
 }
@@ -33,10 +33,11 @@ fn concurrent_changes_of_one_key_add_up() {
         }
     }
     cluster.run();
-    let ends: Vec<End> = ops.iter().map(|op| cluster.ends[op].clone()).collect();
-    let done = ends.iter().filter(|end| is_acknowledged(end)).count();
-    let unknown = ends.iter().filter(|end| matches!(end, End::Done(Outcome::Unknown(_)))).count();
-    let End::Value(Some(sum)) = cluster.read(2, b"n", Level::Linearizable) else { panic!() };
+    let results: Vec<OpResult> = ops.iter().map(|op| cluster.results[op].clone()).collect();
+    let done = results.iter().filter(|end| is_acknowledged(end)).count();
+    let unknown =
+        results.iter().filter(|end| matches!(end, OpResult::Done(Outcome::Unknown(_)))).count();
+    let OpResult::Value(Some(sum)) = cluster.read(2, b"n", Level::Linearizable) else { panic!() };
     let sum: usize = String::from_utf8(sum).unwrap().parse().unwrap();
     assert!((done..=done + unknown).contains(&sum), "{done} {unknown} {sum}");
     assert!(done > 0);
@@ -50,13 +51,13 @@ fn missing_quorum_fails_without_sending() {
     assert!(is_acknowledged(&cluster.write(1, b"k", b"one", Level::Quorum)));
     let too_few = Why::TooFew { reachable: 2, needed: 3 };
     let all = cluster.write(1, b"k", b"two", Level::All);
-    assert_eq!(all, End::Done(Outcome::NotApplied(too_few)));
+    assert_eq!(all, OpResult::Done(Outcome::NotApplied(too_few)));
     cluster.set_down(3, true);
     for level in [Level::Quorum, Level::Linearizable] {
         let too_few = Why::TooFew { reachable: 1, needed: 2 };
         let end = cluster.write(1, b"k", b"three", level);
-        assert_eq!(end, End::Done(Outcome::NotApplied(too_few)));
-        assert_eq!(cluster.read(1, b"k", level), End::Done(Outcome::NotApplied(too_few)));
+        assert_eq!(end, OpResult::Done(Outcome::NotApplied(too_few)));
+        assert_eq!(cluster.read(1, b"k", level), OpResult::Done(Outcome::NotApplied(too_few)));
     }
     assert_eq!(cluster.read(1, b"k", Level::One), text("one"));
 }
@@ -67,9 +68,9 @@ fn unresponsive_replica_makes_write_unknown() {
     // Nodes 2 and 3 are down, but node 1 has not detected it.
     cluster.down.extend([NodeId(2), NodeId(3)]);
     let end = cluster.write(1, b"k", b"one", Level::Quorum);
-    assert!(matches!(end, End::Done(Outcome::Unknown(Why::TimedOut { .. }))), "{end:?}");
+    assert!(matches!(end, OpResult::Done(Outcome::Unknown(Why::TimedOut { .. }))), "{end:?}");
     let end = cluster.read(1, b"k", Level::Quorum);
-    assert!(matches!(end, End::Done(Outcome::NotApplied(_))), "{end:?}");
+    assert!(matches!(end, OpResult::Done(Outcome::NotApplied(_))), "{end:?}");
 }
 
 /// A peer that was down receives the writes it missed.
@@ -125,7 +126,7 @@ fn abandoned_promise_does_not_block_repair() {
         started: crate::WallTime::EPOCH,
         view: &topology,
         replica_state: ReplicaState::Serving,
-        is_whole: &|_| false,
+        is_complete: &|_| false,
         wall: cluster.wall(),
     };
     let Node { coordinator, replica, store, .. } = cluster.nodes.get_mut(&NodeId(3)).unwrap();
@@ -133,8 +134,8 @@ fn abandoned_promise_does_not_block_repair() {
         let (mutation, epoch) = (mutation::access(&newer).unwrap(), topology.epoch());
         let (clock, ask) = (coordinator.clock_mut(), PeerRequest { request: 5, epoch, kind });
         let token = topology.placement.token(mutation.key);
-        let answer = replica.handle(store, clock, &context, ask, token, &mutation).unwrap();
-        answer.reply.unwrap().kind
+        let response = replica.handle(store, clock, &context, ask, token, &mutation).unwrap();
+        response.reply.unwrap().kind
     };
     assert_eq!(ask(PeerRequestKind::Repair), ReplyKind::Written { replaced: false });
     assert_eq!(ask(PeerRequestKind::Read), ReplyKind::Found { is_in_order: false });
@@ -151,7 +152,7 @@ fn unapplied_write_never_spreads() {
     }
     let refused = Outcome::NotApplied(Why::Refused(Reason::DiskFull));
     for level in [Level::One, Level::Linearizable] {
-        assert_eq!(cluster.write(1, b"k", b"one", level), End::Done(refused), "{level:?}");
+        assert_eq!(cluster.write(1, b"k", b"one", level), OpResult::Done(refused), "{level:?}");
     }
     for node in cluster.nodes.values_mut() {
         node.store.is_full = false;
@@ -196,8 +197,8 @@ fn write_below_promise_is_retried_above_it() {
     let write = OperationKind::Write(Draft::new(b"k", Some(b"7"), None));
     let write = cluster.begin(2, b"k", Level::All, write);
     cluster.run();
-    assert!(is_acknowledged(&cluster.ends[&change]));
-    assert!(is_acknowledged(&cluster.ends[&write]));
+    assert!(is_acknowledged(&cluster.results[&change]));
+    assert!(is_acknowledged(&cluster.results[&write]));
     let last = cluster.read(3, b"k", Level::All);
     assert!([text("7"), text("8")].contains(&last), "{last:?}");
 }
@@ -211,8 +212,8 @@ fn change_starts_at_once_and_successors_wait() {
         .collect();
     let read = cluster.begin(1, b"n", Level::Quorum, OperationKind::Read);
     cluster.run();
-    assert!(ops.iter().all(|op| is_acknowledged(&cluster.ends[op])));
-    assert_eq!(cluster.ends[&read], text("3"));
+    assert!(ops.iter().all(|op| is_acknowledged(&cluster.results[op])));
+    assert_eq!(cluster.results[&read], text("3"));
     assert_eq!(
         cluster.nodes[&NodeId(1)].coordinator.stats().rounds,
         2,
@@ -224,10 +225,10 @@ fn change_starts_at_once_and_successors_wait() {
 fn node_with_fast_clock_rejects_writes() {
     let mut cluster = Cluster::new(3);
     cluster.ahead_ms.insert(NodeId(1), 3_600_000);
-    assert_eq!(cluster.read(1, b"k", Level::All), End::Value(None));
+    assert_eq!(cluster.read(1, b"k", Level::All), OpResult::Value(None));
     for level in [Level::One, Level::Quorum, Level::Linearizable] {
         let end = cluster.write(1, b"k", b"one", level);
-        assert_eq!(end, End::Done(Outcome::NotApplied(Why::ClockAhead)));
+        assert_eq!(end, OpResult::Done(Outcome::NotApplied(Why::ClockAhead)));
     }
     cluster.ahead_ms.clear();
     assert!(is_acknowledged(&cluster.write(1, b"k", b"one", Level::One)), "it was set right");
@@ -252,7 +253,7 @@ fn paused_node_is_not_judged_ahead() {
     cluster.backlog_ms = 3_000;
     while cluster.deliver_one() {}
     cluster.backlog_ms = 0;
-    assert_eq!(cluster.ends[&read], End::Value(None));
+    assert_eq!(cluster.results[&read], OpResult::Value(None));
     assert!(is_acknowledged(&cluster.write(1, b"k", b"one", Level::Quorum)));
 }
 
@@ -268,7 +269,7 @@ fn write_below_a_flush_is_retried_above() {
     }
     for level in [Level::Quorum, Level::Linearizable] {
         let end = cluster.write(1, b"k", b"v", level);
-        let End::Done(Outcome::Acknowledged { version, .. }) = end else { panic!("{end:?}") };
+        let OpResult::Done(Outcome::Acknowledged { version, .. }) = end else { panic!("{end:?}") };
         assert!(version > floor);
         assert_eq!(cluster.read(2, b"k", level), text("v"));
     }
@@ -286,15 +287,15 @@ fn timed_out_change_stays_in_its_round() {
     let early = cluster.begin(1, b"n", Level::Linearizable, OperationKind::Change);
     cluster.now = Instant::ZERO + CONFIG.request_timeout / 2;
     let late = cluster.begin(1, b"n", Level::Linearizable, OperationKind::Change);
-    while !cluster.ends.contains_key(&first) {
+    while !cluster.results.contains_key(&first) {
         assert!(cluster.deliver_one());
     }
     // The other two operations share a round, whose proposal no replica accepts for a while.
     cluster.is_frozen = true;
     cluster.run_until(Instant::ZERO + CONFIG.request_timeout * 5 / 4);
-    let end = cluster.ends[&early].clone();
-    assert!(matches!(end, End::Done(Outcome::Unknown(_))), "{end:?}");
-    assert!(!cluster.ends.contains_key(&late));
+    let end = cluster.results[&early].clone();
+    assert!(matches!(end, OpResult::Done(Outcome::Unknown(_))), "{end:?}");
+    assert!(!cluster.results.contains_key(&late));
     cluster.is_frozen = false;
     assert!(is_acknowledged(&cluster.end(late)));
     assert_eq!(cluster.read(2, b"n", Level::Linearizable), text("3"), "it was made after all");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::kit::{CONFIG, End};
+use super::kit::{CONFIG, OpResult};
 use super::script::Script;
 use super::*;
 use crate::model::{NodeId, Timestamp};
@@ -30,16 +30,16 @@ fn versions_wait_for_a_majority_of_clocks() {
     let read = script.begin(b"k", Level::Quorum, OperationKind::Read);
     assert!(script.asked.is_empty(), "what comes behind a write keeps its order");
     let wall = script.now().wall;
-    script.show_clock(asked[0].0, asked[0].1, wall);
+    script.reply_clock(asked[0].0, asked[0].1, wall);
     assert!(script.asked.is_empty(), "two of five");
-    script.show_clock(asked[1].0, asked[1].1, wall);
+    script.reply_clock(asked[1].0, asked[1].1, wall);
     let kinds: Vec<PeerRequestKind> = script.asked.iter().map(|(_, ask, _)| ask.kind).collect();
     assert_eq!(
         kinds,
         [PeerRequestKind::Write, PeerRequestKind::Prepare],
         "the read waits behind the change"
     );
-    assert!([write, change, read].iter().all(|op| !script.ends.contains_key(op)));
+    assert!([write, change, read].iter().all(|op| !script.results.contains_key(op)));
 }
 
 #[test]
@@ -51,7 +51,7 @@ fn timeout_waiting_for_clocks_is_not_applied() {
     ];
     script.run_for(CONFIG.request_timeout * 2);
     for op in ops {
-        assert_eq!(script.ends[&op], End::Done(Outcome::NotApplied(Why::ClocksUnheard)));
+        assert_eq!(script.results[&op], OpResult::Done(Outcome::NotApplied(Why::ClocksUnheard)));
     }
     assert!(script.asked.is_empty());
     assert!(clocks_asked(&mut script).len() > 10, "it asks again and again");
@@ -68,12 +68,12 @@ fn clock_ahead_from_start_gives_no_version() {
     let ahead = Duration::from_secs(600);
     for (node, request) in clocks_asked(&mut script) {
         let wall = script.now().wall - ahead;
-        script.show_clock(node, request, wall);
+        script.reply_clock(node, request, wall);
     }
-    assert_eq!(script.ends[&write], End::Done(Outcome::NotApplied(Why::ClockAhead)));
+    assert_eq!(script.results[&write], OpResult::Done(Outcome::NotApplied(Why::ClockAhead)));
     let read = script.begin(b"k", Level::One, OperationKind::Read);
     script.reply(1, ReplyKind::Found { is_in_order: true }, None);
-    assert_eq!(script.ends[&read], End::Value(None));
+    assert_eq!(script.results[&read], OpResult::Value(None));
     assert!(script.coordinator.clock_mut().latest().wall() < script.now().wall - ahead);
 }
 
@@ -91,10 +91,10 @@ fn clocks_are_resampled_when_idle() {
     // arrive.
     let wall = script.now().wall - Duration::from_secs(60);
     for (node, request) in asked {
-        script.show_clock(node, request, wall);
+        script.reply_clock(node, request, wall);
     }
     let write = script.begin(b"k", Level::Quorum, put());
-    assert_eq!(script.ends[&write], End::Done(Outcome::NotApplied(Why::ClockAhead)));
+    assert_eq!(script.results[&write], OpResult::Done(Outcome::NotApplied(Why::ClockAhead)));
 }
 
 /// Versions that are too far ahead of the clock are not issued.
@@ -105,7 +105,7 @@ fn versions_far_ahead_are_withheld() {
     script.coordinator.clock_mut().pass(Timestamp::from_wall(far));
     for (level, work) in [(Level::One, put()), (Level::Linearizable, OperationKind::Change)] {
         let op = script.begin(b"k", level, work);
-        assert_eq!(script.ends[&op], End::Done(Outcome::NotApplied(Why::VersionsAhead)));
+        assert_eq!(script.results[&op], OpResult::Done(Outcome::NotApplied(Why::VersionsAhead)));
     }
     assert!(script.asked.is_empty());
 }
@@ -127,8 +127,8 @@ fn versions_are_not_reused_after_restart() {
     let mut script = Script::of_past(3, Timestamp(1));
     let given_before = script.now().wall + CONFIG.drift_max + CONFIG.drift_max;
     let early = script.begin(b"k", Level::Quorum, put());
-    let unheard = End::Done(Outcome::NotApplied(Why::ClocksUnheard));
-    assert_eq!(script.ends[&early], unheard, "it would wait beyond its deadline");
+    let unheard = OpResult::Done(Outcome::NotApplied(Why::ClocksUnheard));
+    assert_eq!(script.results[&early], unheard, "it would wait beyond its deadline");
     script.run_for(Duration::from_millis(100));
     let write = script.begin(b"k", Level::Quorum, put());
     let read = script.begin(b"k", Level::Quorum, OperationKind::Read);
@@ -139,7 +139,7 @@ fn versions_are_not_reused_after_restart() {
     let version = mutation::access(archive).unwrap().version;
     assert!(version.timestamp >= Timestamp::from_wall(given_before), "{version:?}");
     assert_eq!(script.asked[1].1.kind, PeerRequestKind::Read);
-    assert!([write, read].iter().all(|op| !script.ends.contains_key(op)));
+    assert!([write, read].iter().all(|op| !script.results.contains_key(op)));
 }
 
 #[test]
@@ -148,9 +148,9 @@ fn slow_clock_issues_no_version() {
     let write = script.begin(b"k", Level::Quorum, put());
     for (node, request) in clocks_asked(&mut script) {
         let wall = script.now().wall + CONFIG.drift_max * 2;
-        script.show_clock(node, request, wall);
+        script.reply_clock(node, request, wall);
     }
-    assert_eq!(script.ends[&write], End::Done(Outcome::NotApplied(Why::ClockBehind)));
+    assert_eq!(script.results[&write], OpResult::Done(Outcome::NotApplied(Why::ClockBehind)));
 }
 
 /// Only the members that have not replied to a clock request are retried, after a short delay.
@@ -159,7 +159,7 @@ fn only_unheard_clocks_are_asked_again() {
     let mut script = Script::of_silent_clocks(5);
     let asked = clocks_asked(&mut script);
     let (first, request, wall) = (asked[0].0, asked[0].1, script.now().wall);
-    script.show_clock(first, request, wall);
+    script.reply_clock(first, request, wall);
     script.run_for(Duration::from_millis(199));
     assert_eq!(clocks_asked(&mut script), []);
     script.run_for(Duration::from_millis(1));
@@ -172,31 +172,35 @@ fn only_unheard_clocks_are_asked_again() {
 
 #[test]
 fn clock_problem_is_reported() {
-    let trouble = |script: &Script| script.coordinator.clock_error(script.now());
+    let clock_error = |script: &Script| script.coordinator.clock_error(script.now());
     let mut script = Script::of_silent_clocks(3);
-    assert_eq!(trouble(&script), Some(Why::ClocksUnheard));
+    assert_eq!(clock_error(&script), Some(Why::ClocksUnheard));
     let (node, request) = clocks_asked(&mut script)[0];
     let wall = script.now().wall;
-    script.show_clock(node, request, wall);
-    assert_eq!(trouble(&script), None);
+    script.reply_clock(node, request, wall);
+    assert_eq!(clock_error(&script), None);
 
     let mut again = Script::of_past(3, Timestamp(1));
-    assert_eq!(trouble(&again), Some(Why::ClocksUnheard), "the run before may have given out more");
+    assert_eq!(
+        clock_error(&again),
+        Some(Why::ClocksUnheard),
+        "the run before may have given out more"
+    );
     again.run_for(CONFIG.drift_max * 2 - Duration::from_millis(1));
-    assert_eq!(trouble(&again), Some(Why::ClocksUnheard));
+    assert_eq!(clock_error(&again), Some(Why::ClocksUnheard));
     again.run_for(Duration::from_millis(1));
-    assert_eq!(trouble(&again), None);
+    assert_eq!(clock_error(&again), None);
 }
 
 #[test]
 fn versions_may_lead_by_the_allowed_drift() {
-    let trouble = |script: &Script| script.coordinator.clock_error(script.now());
+    let clock_error = |script: &Script| script.coordinator.clock_error(script.now());
     let mut script = Script::new(3);
     let far = script.now().wall + CONFIG.drift_max;
     script.coordinator.clock_mut().pass(Timestamp::from_wall(far));
-    assert_eq!(trouble(&script), None);
+    assert_eq!(clock_error(&script), None);
     script.coordinator.clock_mut().pass(Timestamp::last_of(far));
-    assert_eq!(trouble(&script), Some(Why::VersionsAhead), "the next is a millisecond later");
+    assert_eq!(clock_error(&script), Some(Why::VersionsAhead), "the next is a millisecond later");
 }
 
 /// Removing a member that has not replied reduces the majority that is needed.
@@ -206,13 +210,13 @@ fn removed_members_clock_is_not_awaited() {
     let asked = clocks_asked(&mut script);
     let write = script.begin(b"k", Level::One, put());
     let wall = script.now().wall;
-    script.show_clock(asked[0].0, asked[0].1, wall);
+    script.reply_clock(asked[0].0, asked[0].1, wall);
     assert!(script.asked.is_empty(), "two of four");
     let topology = script.coordinator.view().unwrap().topology.clone();
     let fourth = Change::Remove(topology.members[3].id);
     script.view(topology.after(&fourth).unwrap().unwrap());
     assert_eq!(script.last().1.kind, PeerRequestKind::Write, "two of three");
-    assert!(!script.ends.contains_key(&write));
+    assert!(!script.results.contains_key(&write));
 }
 
 /// A node may have coordinated writes to a key without being one of its replicas.
@@ -222,8 +226,8 @@ fn restart_with_empty_stores_is_quiet_too() {
     let mut script = Script::empty();
     script.coordinator.on_view(script.now(), View { has_restarted: true, ..view });
     script.drain();
-    let trouble = |script: &Script| script.coordinator.clock_error(script.now());
-    assert_eq!(trouble(&script), Some(Why::ClocksUnheard));
+    let clock_error = |script: &Script| script.coordinator.clock_error(script.now());
+    assert_eq!(clock_error(&script), Some(Why::ClocksUnheard));
     script.run_for(CONFIG.drift_max * 2);
-    assert_eq!(trouble(&script), None);
+    assert_eq!(clock_error(&script), None);
 }

@@ -1,6 +1,6 @@
 //! Tests of in-flight operations whose key migrates to other replicas.
 
-use super::kit::{End, is_acknowledged, text};
+use super::kit::{OpResult, is_acknowledged, text};
 use super::script::{Script, found, promised, proposed, record};
 use super::*;
 use crate::mutation::Draft;
@@ -55,7 +55,7 @@ fn promises_of_former_replicas_are_ignored() {
     );
     script.reply(4, ReplyKind::Accepted, None);
     script.reply(1, ReplyKind::Accepted, None);
-    assert!(is_acknowledged(&script.ends[&op]));
+    assert!(is_acknowledged(&script.results[&op]));
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn accept_before_migration_is_uncertain() {
     let other = record(&key, b"y", 70_000_000_000);
     script.reply(4, promised(), Some(&other));
     script.reply(3, promised(), Some(&other));
-    assert_eq!(script.ends[&op], End::Done(Outcome::Unknown(Why::Contended)));
+    assert_eq!(script.results[&op], OpResult::Done(Outcome::Unknown(Why::Contended)));
 }
 
 /// A topology change that keeps the key's replicas does not affect a round.
@@ -88,12 +88,12 @@ fn unrelated_topology_change_leaves_the_round_alone() {
     script.refuse(3, Reason::Epoch);
     script.view(readdressed());
     assert_eq!(script.last().1.request, request);
-    script.run_until_asked(PeerRequestKind::Prepare);
+    script.run_until_sent(PeerRequestKind::Prepare);
     assert_eq!(script.last().1.request, request, "the request continues");
     script.reply(3, promised(), None);
     script.reply(1, ReplyKind::Accepted, None);
     script.reply(3, ReplyKind::Accepted, None);
-    assert!(is_acknowledged(&script.ends[&op]));
+    assert!(is_acknowledged(&script.results[&op]));
 }
 
 /// A round restarts if the key had different replicas in between.
@@ -123,9 +123,9 @@ fn former_replicas_writes_are_remembered_not_counted() {
     script.view(after.clone());
     assert_eq!(script.last().0, [1, 4, 3].map(NodeId), "all present replicas are asked");
     script.reply(1, written, None);
-    assert!(!script.ends.contains_key(&op), "one of the two is no replica any more");
+    assert!(!script.results.contains_key(&op), "one of the two is no replica any more");
     script.reply(4, written, None);
-    assert!(is_acknowledged(&script.ends[&op]));
+    assert!(is_acknowledged(&script.results[&op]));
 
     let mut script = Script::new(3);
     let op = script.begin(&key, Level::Quorum, work);
@@ -134,8 +134,8 @@ fn former_replicas_writes_are_remembered_not_counted() {
     for replica in [1, 3, 4] {
         script.refuse(replica, Reason::DiskFull);
     }
-    let end = script.ends[&op].clone();
-    assert!(matches!(end, End::Done(Outcome::Unknown(_))), "a copy was left behind: {end:?}");
+    let end = script.results[&op].clone();
+    assert!(matches!(end, OpResult::Done(Outcome::Unknown(_))), "a copy was left behind: {end:?}");
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn former_replicas_answers_do_not_count() {
     script.reply(2, found(), Some(&record(&key, b"unseen", 9)));
     script.reply(1, found(), Some(&old));
     script.reply(3, found(), Some(&old));
-    assert!(!script.ends.contains_key(&op));
+    assert!(!script.results.contains_key(&op));
     script.reply(4, found(), None);
-    assert_eq!(script.ends[&op], text("old"));
+    assert_eq!(script.results[&op], text("old"));
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::kit::{Cluster, End, is_acknowledged, text};
+use super::kit::{Cluster, OpResult, is_acknowledged, text};
 use super::*;
 use crate::model::Version;
 use crate::mutation::{self, Draft, Mutation};
@@ -23,14 +23,14 @@ fn write(cluster: &mut Cluster, at: u16, ttl: Duration, level: Level) -> WallTim
     let work = OperationKind::Write(Draft::new(b"k", Some(b"1"), Some(expires_at)));
     let op = cluster.begin(at, b"k", level, work);
     cluster.run_briefly();
-    assert!(is_acknowledged(&cluster.ends[&op]), "{:?}", cluster.ends[&op]);
+    assert!(is_acknowledged(&cluster.results[&op]), "{:?}", cluster.results[&op]);
     expires_at
 }
 
-fn read(cluster: &mut Cluster, at: u16, level: Level) -> End {
+fn read(cluster: &mut Cluster, at: u16, level: Level) -> OpResult {
     let op = cluster.begin(at, b"k", level, OperationKind::Read);
     cluster.run_briefly();
-    cluster.ends[&op].clone()
+    cluster.results[&op].clone()
 }
 
 /// Once a linearizable read has seen a key as expired, it stays expired for nodes with slower
@@ -45,10 +45,10 @@ fn linearizable_expiry_holds_for_lagging_clocks() {
     assert_eq!(read(&mut cluster, 1, Level::Linearizable), text("1"), "not by its clock either");
     cluster.wait(Duration::from_millis(200));
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));
-    assert_eq!(read(&mut cluster, 1, Level::Linearizable), End::Value(None));
+    assert_eq!(read(&mut cluster, 1, Level::Linearizable), OpResult::Value(None));
     for at in [2, 3, 1] {
-        assert_eq!(read(&mut cluster, at, Level::Linearizable), End::Value(None), "at {at}");
-        assert_eq!(read(&mut cluster, at, Level::One), End::Value(None), "at {at}");
+        assert_eq!(read(&mut cluster, at, Level::Linearizable), OpResult::Value(None), "at {at}");
+        assert_eq!(read(&mut cluster, at, Level::One), OpResult::Value(None), "at {at}");
     }
 }
 
@@ -59,7 +59,7 @@ fn weak_read_of_expired_key_writes_nothing() {
     let before = replica_versions(&cluster, b"k");
     cluster.wait(Duration::from_secs(2));
     for level in [Level::One, Level::Quorum, Level::All] {
-        assert_eq!(read(&mut cluster, 2, level), End::Value(None), "{level:?}");
+        assert_eq!(read(&mut cluster, 2, level), OpResult::Value(None), "{level:?}");
     }
     assert_eq!(replica_versions(&cluster, b"k"), before);
 }
@@ -83,7 +83,7 @@ fn wrong_clock_expires_no_key_linearizably() {
     cluster.down.clear();
     for level in [Level::Linearizable, Level::Quorum] {
         let end = read(&mut cluster, 1, level);
-        assert_eq!(end, End::Done(Outcome::NotApplied(Why::ClockAhead)), "{level:?}");
+        assert_eq!(end, OpResult::Done(Outcome::NotApplied(Why::ClockAhead)), "{level:?}");
     }
     assert_eq!(read(&mut cluster, 3, Level::Linearizable), text("1"));
     for copy in cluster.nodes.values().map(|it| &it.store.records[&b"k"[..]]) {
@@ -103,7 +103,7 @@ fn change_judges_expiry_by_the_proposer() {
         cluster.wait(Duration::from_millis(800));
         let change = cluster.begin(2, b"k", Level::Linearizable, OperationKind::Change);
         cluster.run_briefly();
-        assert!(is_acknowledged(&cluster.ends[&change]));
+        assert!(is_acknowledged(&cluster.results[&change]));
         assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("2"), "{ahead_ms} ms");
     }
 }
@@ -146,10 +146,10 @@ fn freed_value_counts_as_expired() {
         let ended = mutation::encode(&Mutation { value: None, ..ended });
         node.store.records.insert(b"k".to_vec(), ended);
     }
-    assert_eq!(read(&mut cluster, 1, Level::Quorum), End::Value(None));
-    assert_eq!(read(&mut cluster, 2, Level::Linearizable), End::Value(None));
+    assert_eq!(read(&mut cluster, 1, Level::Quorum), OpResult::Value(None));
+    assert_eq!(read(&mut cluster, 2, Level::Linearizable), OpResult::Value(None));
     let chosen = replica_versions(&cluster, b"k");
-    assert_eq!(read(&mut cluster, 3, Level::Linearizable), End::Value(None));
+    assert_eq!(read(&mut cluster, 3, Level::Linearizable), OpResult::Value(None));
     assert_eq!(replica_versions(&cluster, b"k"), chosen, "it ends once");
 }
 
@@ -163,8 +163,8 @@ fn change_of_expired_key_deletes_it_everywhere() {
     cluster.computed = Some(Computed::Keep);
     let change = cluster.begin(1, b"k", Level::Linearizable, OperationKind::Change);
     cluster.run_briefly();
-    assert!(is_acknowledged(&cluster.ends[&change]));
-    assert_eq!(read(&mut cluster, 2, Level::Linearizable), End::Value(None));
+    assert!(is_acknowledged(&cluster.results[&change]));
+    assert_eq!(read(&mut cluster, 2, Level::Linearizable), OpResult::Value(None));
 }
 
 /// Values are freed only after a majority has confirmed that the clock is correct.
@@ -178,8 +178,8 @@ fn expired_values_are_freed_after_clocks_agree() {
     cluster.now = cluster.now + Duration::from_secs(60);
     assert_eq!(ended(&cluster, 1), None, "no peer has been reachable for a long time");
     cluster.ahead_ms.insert(NodeId(3), 3_600_000);
-    assert_eq!(read(&mut cluster, 1, Level::All), End::Value(None));
-    assert_eq!(read(&mut cluster, 3, Level::All), End::Value(None));
+    assert_eq!(read(&mut cluster, 1, Level::All), OpResult::Value(None));
+    assert_eq!(read(&mut cluster, 3, Level::All), OpResult::Value(None));
     assert_eq!(ended(&cluster, 3), None);
     let drift_max = kit::CONFIG.drift_max;
     assert_eq!(ended(&cluster, 1), Some(cluster.wall() - drift_max));
@@ -196,11 +196,11 @@ fn lagging_clock_shows_no_expired_value() {
     // The key may have expired by a clock that is ahead within the allowed drift.
     for level in [Level::Quorum, Level::Linearizable] {
         let end = read(&mut cluster, 1, level);
-        assert_eq!(end, End::Done(Outcome::NotApplied(Why::ClockBehind)), "{level:?}");
+        assert_eq!(end, OpResult::Done(Outcome::NotApplied(Why::ClockBehind)), "{level:?}");
     }
     let change = cluster.begin(1, b"k", Level::Linearizable, OperationKind::Change);
     cluster.run_briefly();
-    assert!(!is_acknowledged(&cluster.ends[&change]), "it would have brought it back");
+    assert!(!is_acknowledged(&cluster.results[&change]), "it would have brought it back");
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));
     cluster.ahead_ms.clear();
     assert_eq!(read(&mut cluster, 1, Level::Linearizable), text("1"), "it was set right");

@@ -87,7 +87,7 @@ pub(super) struct Node {
 
 /// The result of an operation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum OpResult {
     Value(Option<Vec<u8>>),
     Done(Outcome),
 }
@@ -113,7 +113,7 @@ pub(super) struct Cluster {
     pub(super) now: Instant,
     /// How far each node's clock is ahead of true time, in milliseconds.
     pub(super) ahead_ms: BTreeMap<NodeId, i64>,
-    pub(super) ends: BTreeMap<(NodeId, OpId), End>,
+    pub(super) results: BTreeMap<(NodeId, OpId), OpResult>,
     keys: BTreeMap<(NodeId, OpId), Vec<u8>>,
 }
 
@@ -140,7 +140,7 @@ impl Cluster {
             client: ClientId(0),
             now: Instant::ZERO,
             ahead_ms: BTreeMap::new(),
-            ends: BTreeMap::new(),
+            results: BTreeMap::new(),
             keys: BTreeMap::new(),
         };
         // The nodes exchange clock requests.
@@ -196,7 +196,7 @@ impl Cluster {
                 }
                 CoordinatorOutput::Record { op, record } => {
                     let value = record.and_then(|it| value(&it));
-                    let before = self.ends.insert((at, op), End::Value(value));
+                    let before = self.results.insert((at, op), OpResult::Value(value));
                     assert_eq!(before, None, "an operation ends once");
                 }
                 CoordinatorOutput::Compute { op, record, .. } => {
@@ -225,7 +225,7 @@ impl Cluster {
                     node.coordinator.on_log_read(now, peer, &slice);
                 }
                 CoordinatorOutput::Done { op, outcome } => {
-                    let before = self.ends.insert((at, op), End::Done(outcome));
+                    let before = self.results.insert((at, op), OpResult::Done(outcome));
                     assert_eq!(before, None, "an operation ends once");
                 }
             }
@@ -247,7 +247,7 @@ impl Cluster {
             Sent::PeerRequest(ask, mutation) => (ask, mutation),
             Sent::Reply(reply, record) => {
                 let record = record.as_ref().map(|bytes| mutation::access(bytes).unwrap());
-                node.coordinator.on_answer(now, from, reply, record.as_ref());
+                node.coordinator.on_reply(now, from, reply, record.as_ref());
                 self.drain(to);
                 return true;
             }
@@ -259,15 +259,15 @@ impl Cluster {
             started: WallTime::EPOCH,
             view: &view,
             replica_state,
-            is_whole: &|_| false,
+            is_complete: &|_| false,
             wall: now.wall,
         };
         let Node { coordinator, replica, store, .. } = node;
         let mutation = mutation::access(&mutation).unwrap();
         let (clock, token) = (coordinator.clock_mut(), view.placement.token(mutation.key));
-        let answer = replica.handle(store, clock, &context, ask, token, &mutation).unwrap();
-        if let Some(reply) = answer.reply {
-            self.wire.push_back((to, from, Sent::Reply(reply, answer.record)));
+        let response = replica.handle(store, clock, &context, ask, token, &mutation).unwrap();
+        if let Some(reply) = response.reply {
+            self.wire.push_back((to, from, Sent::Reply(reply, response.record)));
         }
         true
     }
@@ -333,17 +333,17 @@ impl Cluster {
         }
     }
 
-    pub(super) fn end(&mut self, op: (NodeId, OpId)) -> End {
+    pub(super) fn end(&mut self, op: (NodeId, OpId)) -> OpResult {
         self.run();
-        self.ends[&op].clone()
+        self.results[&op].clone()
     }
 
-    pub(super) fn read(&mut self, at: u16, key: &[u8], level: Level) -> End {
+    pub(super) fn read(&mut self, at: u16, key: &[u8], level: Level) -> OpResult {
         let op = self.begin(at, key, level, OperationKind::Read);
         self.end(op)
     }
 
-    pub(super) fn write(&mut self, at: u16, key: &[u8], value: &[u8], level: Level) -> End {
+    pub(super) fn write(&mut self, at: u16, key: &[u8], value: &[u8], level: Level) -> OpResult {
         let work = OperationKind::Write(Draft::new(key, Some(value), None));
         let op = self.begin(at, key, level, work);
         self.end(op)
@@ -354,10 +354,10 @@ pub(super) fn value(archive: &AlignedVec) -> Option<Vec<u8>> {
     mutation::access(archive).unwrap().value.map(<[u8]>::to_vec)
 }
 
-pub(super) fn is_acknowledged(end: &End) -> bool {
-    matches!(end, End::Done(Outcome::Acknowledged { .. }))
+pub(super) fn is_acknowledged(end: &OpResult) -> bool {
+    matches!(end, OpResult::Done(Outcome::Acknowledged { .. }))
 }
 
-pub(super) fn text(value: &str) -> End {
-    End::Value(Some(value.as_bytes().to_vec()))
+pub(super) fn text(value: &str) -> OpResult {
+    OpResult::Value(Some(value.as_bytes().to_vec()))
 }

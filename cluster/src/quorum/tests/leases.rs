@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::kit::{CONFIG, End};
+use super::kit::{CONFIG, OpResult};
 use super::script::{Script, found, promised, record};
 use super::*;
 use crate::mutation::{Draft, Mutation};
@@ -27,15 +27,16 @@ fn view_of(topology: Topology) -> View {
 /// Returns a key whose first replica, in a cluster of three, is this node.
 fn key_of(first: u16) -> Vec<u8> {
     let placement = Placement::new(&topology(3, 3));
-    let is_its = |key: &Vec<u8>| placement.replicas(Slot::of(key).first())[0] == NodeId(first);
-    (0..).map(|number| format!("k{number}").into_bytes()).find(is_its).unwrap()
+    let is_first_replica =
+        |key: &Vec<u8>| placement.replicas(Slot::of(key).first())[0] == NodeId(first);
+    (0..).map(|number| format!("k{number}").into_bytes()).find(is_first_replica).unwrap()
 }
 
 /// Replies to the latest request, naming a lease of `holder`.
 fn leased(script: &mut Script, from: u16, holder: u16, kind: ReplyKind, it: Option<&Mutation<'_>>) {
     let lease = Some(Lease { holder: NodeId(holder), left_ms: 500 });
     let reply = Reply { request: script.last().1.request, kind, lease };
-    script.coordinator.on_answer(script.now(), NodeId(from), reply, it);
+    script.coordinator.on_reply(script.now(), NodeId(from), reply, it);
     script.drain();
 }
 
@@ -47,7 +48,7 @@ fn holder(key: &[u8]) -> Script {
     script.reply(1, found(), Some(&record(key, b"v", 5)));
     script.run_for(ms(100));
     leased(&mut script, 2, 1, found(), Some(&record(key, b"v", 5)));
-    assert_eq!(script.ends[&read], End::Value(Some(b"v".to_vec())));
+    assert_eq!(script.results[&read], OpResult::Value(Some(b"v".to_vec())));
     script
 }
 
@@ -64,7 +65,7 @@ fn holder_reads_only_its_local_replica() {
     let read = script.begin(&key, Level::Linearizable, OperationKind::Read);
     assert_eq!(script.last().0, [NodeId(1)]);
     script.reply(1, found(), Some(&record(&key, b"v", 5)));
-    assert_eq!(script.ends[&read], End::Value(Some(b"v".to_vec())));
+    assert_eq!(script.results[&read], OpResult::Value(Some(b"v".to_vec())));
     assert_eq!(script.coordinator.stats().lease_reads, 1);
     // The script gives all keys of a slot one token.
     assert_eq!(asked_count(&mut script, &[b"{", &key[..], b"}"].concat()), 3);
@@ -78,7 +79,7 @@ fn changed_or_refused_copy_takes_a_majority() {
         let mut script = holder(&key);
         let read = script.begin(&key, Level::Linearizable, OperationKind::Read);
         script.reply(1, kind, own.as_ref());
-        assert_eq!((script.ends.get(&read), script.last().0.len()), (None, 3));
+        assert_eq!((script.results.get(&read), script.last().0.len()), (None, 3));
     }
 }
 
@@ -123,7 +124,7 @@ fn suspended_holder_takes_no_old_grant() {
     let now = Now::new(script.now, script.now().wall + ms(400));
     let lease = Some(Lease { holder: NodeId(1), left_ms: 500 });
     let reply = Reply { request: script.last().1.request, kind: found(), lease };
-    script.coordinator.on_answer(now, NodeId(2), reply, None);
+    script.coordinator.on_reply(now, NodeId(2), reply, None);
     script.drain();
     script.coordinator.begin(
         now,
@@ -144,9 +145,9 @@ fn lease_beyond_the_deadline_acknowledges_nothing() {
     script.reply(1, WRITTEN, None);
     let lease = Some(Lease { holder: NodeId(3), left_ms: u32::MAX });
     let reply = Reply { request: script.last().1.request, kind: WRITTEN, lease };
-    script.coordinator.on_answer(script.now(), NodeId(2), reply, None);
+    script.coordinator.on_reply(script.now(), NodeId(2), reply, None);
     script.run_for(CONFIG.request_timeout);
-    assert!(matches!(script.ends[&op], End::Done(Outcome::Unknown(_))));
+    assert!(matches!(script.results[&op], OpResult::Done(Outcome::Unknown(_))));
 }
 
 #[test]
@@ -187,23 +188,23 @@ fn operation_waits_for_holder_or_lease_end() {
         [(Level::Quorum, write(), WRITTEN), (Level::Linearizable, OperationKind::Read, found())]
     {
         let (mut script, op) = waiting(level, work.clone(), kind);
-        assert!(!script.ends.contains_key(&op));
+        assert!(!script.results.contains_key(&op));
         script.reply(3, kind, None);
-        assert!(script.ends.contains_key(&op));
+        assert!(script.results.contains_key(&op));
 
         let (mut script, op) = waiting(level, work, kind);
         script.lose(3);
         script.run_for(ms(499));
-        assert!(!script.ends.contains_key(&op), "it may be partitioned and keep reading");
+        assert!(!script.results.contains_key(&op), "it may be partitioned and keep reading");
         script.run_for(ms(1));
-        assert!(script.ends.contains_key(&op));
+        assert!(script.results.contains_key(&op));
     }
 }
 
 #[test]
 fn read_at_quorum_does_not_wait() {
     let (script, op) = waiting(Level::Quorum, OperationKind::Read, found());
-    assert_eq!(script.ends[&op], End::Value(None));
+    assert_eq!(script.results[&op], OpResult::Value(None));
 }
 
 #[test]
@@ -211,7 +212,7 @@ fn parked_answer_of_lost_replica_is_dropped() {
     let (mut script, op) = waiting(Level::Quorum, write(), WRITTEN);
     script.lose(2);
     script.run_for(ms(600));
-    assert!(!script.ends.contains_key(&op));
+    assert!(!script.results.contains_key(&op));
 }
 
 #[test]
@@ -222,9 +223,9 @@ fn holder_that_preempts_a_write_is_repaired() {
         (&script.last().0[..], script.last().1.kind),
         (&[NodeId(3)][..], PeerRequestKind::Repair)
     );
-    assert!(!script.ends.contains_key(&op));
+    assert!(!script.results.contains_key(&op));
     script.reply(3, WRITTEN, None);
-    assert!(matches!(script.ends[&op], End::Done(Outcome::Acknowledged { .. })));
+    assert!(matches!(script.results[&op], OpResult::Done(Outcome::Acknowledged { .. })));
 }
 
 /// Found by the simulator: the reply arrived after the parked reply that waited for it was gone.
@@ -235,14 +236,14 @@ fn repaired_holder_counts_for_no_quorum() {
     let repair = script.last().1.request;
     script.lose(2);
     script.answer(3, repair, WRITTEN, None);
-    assert!(!script.ends.contains_key(&op));
+    assert!(!script.results.contains_key(&op));
 }
 
 #[test]
 fn holder_that_preempts_a_promise_causes_retry() {
     let (mut script, _) = waiting(Level::Linearizable, OperationKind::Change, promised());
     script.preempted(3);
-    script.run_until_asked(PeerRequestKind::Prepare);
+    script.run_until_sent(PeerRequestKind::Prepare);
     assert!(script.now < Instant::ZERO + ms(100));
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::kit::{Cluster, End, Sent, is_acknowledged, text};
+use super::kit::{Cluster, OpResult, Sent, is_acknowledged, text};
 use super::*;
 use crate::mutation::Draft;
 use crate::wire::message::Reason;
@@ -26,7 +26,7 @@ fn after_write_with_fast_clock() -> (Cluster, u16) {
     cluster.ahead_ms.insert(NodeId(replicas[0]), 400);
     let old = cluster.begin(replicas[0], KEY, Level::Quorum, set("old"));
     while cluster.deliver_one() {}
-    assert!(is_acknowledged(&cluster.ends[&old]));
+    assert!(is_acknowledged(&cluster.results[&old]));
     (cluster, (1..=5).find(|node| !replicas.contains(node)).unwrap())
 }
 
@@ -54,7 +54,7 @@ fn conflict_does_not_wait_for_a_frozen_replica() {
     cluster.down.insert(NodeId(replicas[2]));
     let new = cluster.begin(other, KEY, Level::Quorum, set("new"));
     cluster.run_briefly();
-    assert!(is_acknowledged(&cluster.ends[&new]));
+    assert!(is_acknowledged(&cluster.results[&new]));
     assert_eq!(cluster.read(other, KEY, Level::Quorum), text("new"));
 }
 
@@ -72,7 +72,7 @@ fn concurrent_writes_cause_one_retry_at_most() {
         cluster.wire = delayed;
         (0..cluster.wire.len() * 2).for_each(|_| _ = cluster.deliver_one());
     }
-    assert!(is_acknowledged(&cluster.ends[&write]));
+    assert!(is_acknowledged(&cluster.results[&write]));
     assert_eq!(retry_count(&cluster), 1);
 }
 
@@ -90,11 +90,11 @@ fn write_neither_loses_to_rounds_nor_starves() {
         while cluster.deliver_one() {}
         cluster.wire = delayed;
         (0..cluster.wire.len() * 2).for_each(|_| _ = cluster.deliver_one());
-        if cluster.ends.contains_key(&write) {
+        if cluster.results.contains_key(&write) {
             break;
         }
     }
-    assert!(is_acknowledged(&cluster.ends[&write]));
+    assert!(is_acknowledged(&cluster.results[&write]));
     assert_eq!(cluster.read(far, KEY, Level::All), text("100"));
 }
 
@@ -104,7 +104,7 @@ fn pipeline_keeps_its_order_across_a_retry() {
     let mut begin = |work| cluster.begin(other, KEY, Level::Quorum, work);
     let ops = [set("1"), OperationKind::Read, set("2"), OperationKind::Read].map(&mut begin);
     cluster.run();
-    assert_eq!([&cluster.ends[&ops[1]], &cluster.ends[&ops[3]]], [&text("1"), &text("2")]);
+    assert_eq!([&cluster.results[&ops[1]], &cluster.results[&ops[3]]], [&text("1"), &text("2")]);
     assert_eq!(cluster.read(other, KEY, Level::All), text("2"));
 }
 
@@ -128,18 +128,18 @@ fn other_clients_do_not_wait_for_a_write() {
     cluster.client = ClientId(1);
     let read = cluster.begin(1, KEY, Level::Quorum, OperationKind::Read);
     cluster.run_briefly();
-    assert!(cluster.ends.contains_key(&read) && !cluster.ends.contains_key(&write));
+    assert!(cluster.results.contains_key(&read) && !cluster.results.contains_key(&write));
 }
 
 #[test]
 fn write_refused_by_all_is_never_applied() {
     let mut cluster = Cluster::new(3);
     cluster.nodes.values_mut().for_each(|node| node.store.is_full = true);
-    let refused = End::Done(Outcome::NotApplied(Why::Refused(Reason::DiskFull)));
+    let refused = OpResult::Done(Outcome::NotApplied(Why::Refused(Reason::DiskFull)));
     assert_eq!(cluster.write(1, KEY, b"v", Level::Quorum), refused);
     cluster.nodes.values_mut().for_each(|node| node.store.is_full = false);
     cluster.run();
-    assert_eq!(cluster.read(1, KEY, Level::All), End::Value(None));
+    assert_eq!(cluster.read(1, KEY, Level::All), OpResult::Value(None));
 }
 
 /// Deletes the key, which the first two replicas to reply do not have. Returns the total number of
@@ -150,7 +150,7 @@ fn delete_nothing(cluster: &mut Cluster) -> usize {
     let at = replicas(cluster)[0];
     let delete = cluster.begin(at, KEY, Level::Linearizable, OperationKind::Change);
     cluster.run_briefly();
-    assert!(is_acknowledged(&cluster.ends[&delete]));
+    assert!(is_acknowledged(&cluster.results[&delete]));
     cluster.nodes.values().map(|node| node.store.records.len()).sum()
 }
 
@@ -167,7 +167,7 @@ fn deletion_covers_a_write_on_a_minority() {
         let write = cluster.begin(last, KEY, Level::One, set("token"));
         cluster.wire.retain(|(_, to, _)| to.0 == last);
         while cluster.deliver_one() {}
-        assert!(is_acknowledged(&cluster.ends[&write]));
+        assert!(is_acknowledged(&cluster.results[&write]));
         match third {
             "is frozen" => _ = cluster.down.insert(NodeId(last)),
             "is unreachable" => cluster.set_down(last, true),
@@ -176,7 +176,7 @@ fn deletion_covers_a_write_on_a_minority() {
         delete_nothing(&mut cluster);
         cluster.set_down(last, false);
         cluster.run();
-        assert_eq!(cluster.read(last, KEY, Level::All), End::Value(None), "the third {third}");
+        assert_eq!(cluster.read(last, KEY, Level::All), OpResult::Value(None), "the third {third}");
     }
 }
 
@@ -189,6 +189,6 @@ fn unconfirmed_write_is_not_replayed() {
     cluster.nodes.values_mut().for_each(|node| node.store.records.clear());
     let write = cluster.begin(other, KEY, Level::Quorum, set("token"));
     cluster.wire.retain(|(.., sent)| !matches!(sent, Sent::PeerRequest(..)));
-    assert!(matches!(cluster.end(write), End::Done(Outcome::Unknown(_))));
-    assert_eq!(cluster.read(other, KEY, Level::All), End::Value(None));
+    assert!(matches!(cluster.end(write), OpResult::Done(Outcome::Unknown(_))));
+    assert_eq!(cluster.read(other, KEY, Level::All), OpResult::Value(None));
 }

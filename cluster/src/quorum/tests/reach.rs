@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::kit::{CONFIG, Cluster, End, is_acknowledged, text};
+use super::kit::{CONFIG, Cluster, OpResult, is_acknowledged, text};
 use super::script::{Script, found, promised, proposed, record};
 use super::*;
 use crate::model::{Timestamp, Version};
@@ -22,8 +22,8 @@ fn lag(script: &Script) -> Option<u64> {
     script.coordinator.lags().find(|(peer, _)| *peer == NodeId(3)).map(|(_, missed)| missed.from)
 }
 
-fn not_applied(why: Why) -> End {
-    End::Done(Outcome::NotApplied(why))
+fn not_applied(why: Why) -> OpResult {
+    OpResult::Done(Outcome::NotApplied(why))
 }
 
 /// Returns a script in which the third replica has missed a write because it was unreachable.
@@ -46,14 +46,14 @@ fn answer_counts_after_its_replica_is_lost() {
     script.lose(1);
     script.reply(2, WRITTEN, None);
     script.reply(3, WRITTEN, None);
-    assert!(is_acknowledged(&script.ends[&op]));
+    assert!(is_acknowledged(&script.results[&op]));
 
     let op = script.begin(b"k", Level::All, OperationKind::Read);
     script.reply(1, found(), Some(&record(b"k", b"v", 5)));
     script.lose(1);
     script.reply(2, found(), None);
     script.reply(3, found(), None);
-    assert_eq!(script.ends[&op], text("v"));
+    assert_eq!(script.results[&op], text("v"));
 }
 
 /// An operation does not wait for a replica that is lost before it replies.
@@ -63,17 +63,17 @@ fn lost_replica_is_not_waited_for() {
     let why = Why::TooFew { reachable: 2, needed: 3 };
     let op = write(&mut script, Level::All);
     script.lose(2);
-    assert_eq!(script.ends[&op], End::Done(Outcome::Unknown(why)), "it may have done it");
+    assert_eq!(script.results[&op], OpResult::Done(Outcome::Unknown(why)), "it may have done it");
 
     let op = script.begin(b"k", Level::All, OperationKind::Read);
     script.lose(2);
-    assert_eq!(script.ends[&op], not_applied(why));
+    assert_eq!(script.results[&op], not_applied(why));
 
     let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
     script.lose(2);
-    assert!(!script.ends.contains_key(&op));
+    assert!(!script.results.contains_key(&op));
     script.lose(3);
-    assert_eq!(script.ends[&op], not_applied(Why::TooFew { reachable: 1, needed: 2 }));
+    assert_eq!(script.results[&op], not_applied(Why::TooFew { reachable: 1, needed: 2 }));
 }
 
 /// Seed 0x55d4ab3 spent most of its time on retries, because each rejection scheduled its own.
@@ -108,7 +108,7 @@ fn round_succeeds_with_bare_majority() {
     script.reply(2, promised(), None);
     script.reply(1, ReplyKind::Accepted, None);
     script.reply(2, ReplyKind::Accepted, None);
-    assert!(is_acknowledged(&script.ends[&op]));
+    assert!(is_acknowledged(&script.results[&op]));
 }
 
 /// Catch-up starts only once the peer is reachable.
@@ -142,7 +142,7 @@ fn catch_up_pauses_only_for_its_peer() {
     script.lose(3);
     script.reply(3, WRITTEN, None);
     assert_eq!(lag(&script), Some(1), "it was abandoned");
-    script.run_until_asked(PeerRequestKind::Repair);
+    script.run_until_sent(PeerRequestKind::Repair);
     script.reply(2, WRITTEN, None);
     assert_eq!(lag(&script), Some(1), "that was another");
     script.reply(3, WRITTEN, None);
@@ -157,7 +157,7 @@ fn unconfirmed_catch_up_write_is_resent() {
     let first = script.last().1.request;
     script.run_for(CONFIG.request_timeout - Duration::from_millis(1));
     assert_eq!(script.last().1.request, first);
-    script.run_until_asked(PeerRequestKind::Repair);
+    script.run_until_sent(PeerRequestKind::Repair);
     assert_ne!(script.last().1.request, first);
     script.reply(3, WRITTEN, None);
     assert_eq!(lag(&script), None);
@@ -170,26 +170,26 @@ fn only_unready_replicas_are_asked_again() {
     let alone = script.begin(b"k", Level::One, OperationKind::Read);
     assert_eq!(script.last().0, [NodeId(1)], "its own replica is enough");
     script.refuse(1, Reason::Epoch);
-    script.run_until_asked(PeerRequestKind::Read);
+    script.run_until_sent(PeerRequestKind::Read);
     assert_eq!(script.last().0, [NodeId(1)]);
     script.reply(1, found(), Some(&record(b"k", b"v", 5)));
-    assert_eq!(script.ends[&alone], text("v"));
+    assert_eq!(script.results[&alone], text("v"));
 
     let most = script.begin(b"k", Level::Quorum, OperationKind::Read);
     script.refuse(3, Reason::Epoch);
-    script.run_until_asked(PeerRequestKind::Read);
+    script.run_until_sent(PeerRequestKind::Read);
     assert_eq!(script.last().0, [NodeId(3)]);
     script.reply(3, found(), Some(&record(b"k", b"v", 5)));
     script.reply(2, found(), None);
-    assert_eq!(script.ends[&most], text("v"));
+    assert_eq!(script.results[&most], text("v"));
 
     let kept = write(&mut script, Level::Quorum);
     script.refuse(2, Reason::Frozen);
-    script.run_until_asked(PeerRequestKind::Write);
+    script.run_until_sent(PeerRequestKind::Write);
     assert_eq!(script.last().0, [NodeId(2)]);
     script.reply(2, WRITTEN, None);
     script.reply(1, WRITTEN, None);
-    assert!(is_acknowledged(&script.ends[&kept]));
+    assert!(is_acknowledged(&script.results[&kept]));
 }
 
 /// A preempted write is retried with a higher version.
@@ -208,12 +208,12 @@ fn preempted_write_is_retried_above() {
     for replica in [1, 2] {
         script.answer(replica, first, WRITTEN, None);
     }
-    assert!(!script.ends.contains_key(&op), "those were answers to the first try");
+    assert!(!script.results.contains_key(&op), "those were answers to the first try");
     script.reply(1, WRITTEN, None);
     script.reply(2, WRITTEN, None);
     let version = proposed(&archive).version;
     let done = Outcome::Acknowledged { replaced: false, version };
-    assert_eq!(script.ends[&op], End::Done(done));
+    assert_eq!(script.results[&op], OpResult::Done(done));
     assert_eq!(script.coordinator.stats().retries, 1);
 }
 
@@ -249,8 +249,8 @@ fn flush_voids_possibly_accepted_values() {
         let at = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
         let cleared = topology(3, 3).after(&Change::Clear(at.0, 2));
         script.view(cleared.unwrap().unwrap());
-        let unknown = End::Done(Outcome::Unknown(Why::Contended));
-        assert_eq!(script.ends.get(&op), is_accepted.then_some(&unknown));
+        let unknown = OpResult::Done(Outcome::Unknown(Why::Contended));
+        assert_eq!(script.results.get(&op), is_accepted.then_some(&unknown));
     }
 }
 
@@ -272,18 +272,18 @@ fn failed_read_is_never_unknown() {
     let mut script = Script::new(3);
     let op = read_that_proposes(&mut script);
     script.run_for(CONFIG.request_timeout);
-    assert_eq!(script.ends[&op], not_applied(Why::TimedOut { answered: 0, needed: 2 }));
+    assert_eq!(script.results[&op], not_applied(Why::TimedOut { answered: 0, needed: 2 }));
 
     let mut script = Script::new(3);
     let op = read_that_proposes(&mut script);
     script.preempted(1);
     script.preempted(2);
     script.reply(3, ReplyKind::Accepted, None);
-    script.run_until_asked(PeerRequestKind::Prepare);
+    script.run_until_sent(PeerRequestKind::Prepare);
     let other = record(b"k", b"y", 70_000_000_000);
     script.reply(1, promised(), Some(&other));
     script.reply(2, promised(), Some(&other));
-    assert_eq!(script.ends[&op], not_applied(Why::Contended));
+    assert_eq!(script.results[&op], not_applied(Why::Contended));
 }
 
 #[test]
@@ -299,7 +299,7 @@ fn change_deferred_by_all_is_not_applied() {
         script.refuse(replica, Reason::Frozen);
     }
     script.run_for(Duration::from_millis(5));
-    assert_eq!(script.ends[&op], not_applied(Why::Refused(Reason::Frozen)));
+    assert_eq!(script.results[&op], not_applied(Why::Refused(Reason::Frozen)));
 }
 
 /// A read-modify-write that times out after it was proposed has an unknown outcome.
@@ -312,7 +312,7 @@ fn sent_change_times_out_as_unknown() {
     script.reply(2, ReplyKind::Accepted, None);
     script.run_for(CONFIG.request_timeout);
     let why = Why::TimedOut { answered: 1, needed: 2 };
-    assert_eq!(script.ends[&op], End::Done(Outcome::Unknown(why)));
+    assert_eq!(script.results[&op], OpResult::Done(Outcome::Unknown(why)));
 }
 
 /// A repeatedly preempted round backs off exponentially, up to a limit.
@@ -326,7 +326,7 @@ fn preempted_round_backs_off_up_to_bound() {
             script.preempted(replica);
         }
         let before = script.now;
-        script.run_until_asked(PeerRequestKind::Prepare);
+        script.run_until_sent(PeerRequestKind::Prepare);
         pauses.push(script.now.saturating_since(before));
     }
     let millis = Duration::from_millis;
@@ -348,10 +348,10 @@ fn reconnected_replica_is_asked_for_pending_work() {
         let write = OperationKind::Write(Draft::new(b"other", Some(b"w"), None));
         let write = cluster.begin(1, b"other", level, write);
         cluster.run_briefly();
-        assert_eq!((cluster.ends.get(&read), cluster.ends.get(&write)), (None, None));
+        assert_eq!((cluster.results.get(&read), cluster.results.get(&write)), (None, None));
         cluster.set_down(2, false);
         cluster.run_briefly();
-        assert_eq!(cluster.ends.get(&read), Some(&text("v")), "{level:?}");
-        assert!(cluster.ends.get(&write).is_some_and(is_acknowledged), "{level:?}");
+        assert_eq!(cluster.results.get(&read), Some(&text("v")), "{level:?}");
+        assert!(cluster.results.get(&write).is_some_and(is_acknowledged), "{level:?}");
     }
 }

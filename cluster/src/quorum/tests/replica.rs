@@ -17,7 +17,7 @@ const REQUEST: u64 = 77;
 const WALL: WallTime = WallTime::from_millis(1_000_000);
 
 /// The replica of node 1.
-struct One {
+struct Fixture {
     replica: Replica,
     store: Store,
     clock: HybridClock,
@@ -25,7 +25,7 @@ struct One {
     replica_state: ReplicaState,
 }
 
-impl One {
+impl Fixture {
     fn new() -> Self {
         Self::in_cluster_of(3)
     }
@@ -52,7 +52,7 @@ impl One {
             started: WallTime::EPOCH,
             view: &self.view,
             replica_state: self.replica_state,
-            is_whole: &|_| false,
+            is_complete: &|_| false,
             wall: WALL,
         };
         self.replica.handle(
@@ -78,7 +78,7 @@ impl One {
         (kind, answer.hold)
     }
 
-    fn say(&mut self, kind: PeerRequestKind, mutation: &Mutation<'_>) -> ReplyKind {
+    fn reply_to(&mut self, kind: PeerRequestKind, mutation: &Mutation<'_>) -> ReplyKind {
         self.ask(kind, mutation).0
     }
 
@@ -110,26 +110,26 @@ fn preempted(number: u64) -> ReplyKind {
 }
 
 const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
-const SURE: ReplyKind = ReplyKind::Found { is_in_order: true };
-const UNSURE: ReplyKind = ReplyKind::Found { is_in_order: false };
+const IN_ORDER: ReplyKind = ReplyKind::Found { is_in_order: true };
+const OUT_OF_ORDER: ReplyKind = ReplyKind::Found { is_in_order: false };
 const PROMISED: ReplyKind = ReplyKind::Promised { is_in_order: true };
 
 /// The reply to a write waits for the appended record, or for the newer record that superseded it.
 #[test]
 fn write_waits_for_its_own_or_newer_record() {
-    let mut one = One::new();
+    let mut one = Fixture::new();
     assert_eq!(one.ask(PeerRequestKind::Write, &put(b"a", 5)), (WRITTEN, Hold::Appended));
     let replaced = ReplyKind::Written { replaced: true };
     assert_eq!(one.ask(PeerRequestKind::Write, &put(b"b", 7)), (replaced, Hold::Appended));
     assert_eq!(one.ask(PeerRequestKind::Write, &put(b"c", 6)), (WRITTEN, Hold::Record));
-    assert_eq!(one.read(), (SURE, Some(b"b".to_vec())));
+    assert_eq!(one.read(), (IN_ORDER, Some(b"b".to_vec())));
 }
 
 /// Most clocks were an hour ahead and were then corrected. A record from that time supersedes all
 /// writes for an hour.
 #[test]
 fn write_losing_to_future_record_is_refused() {
-    let mut one = One::new();
+    let mut one = Fixture::new();
     let hour = Duration::from_secs(3_600);
     let timestamp = Timestamp::from_wall(WALL + hour);
     let ahead = Mutation { version: Version { timestamp, node: NodeId(3) }, ..put(b"ahead", 1) };
@@ -138,7 +138,7 @@ fn write_losing_to_future_record_is_refused() {
     let by = ReplyKind::Preempted { by: ahead.version.into() };
     assert_eq!(one.ask(PeerRequestKind::Write, &put(b"a", 5)), (by, Hold::Nothing));
     // A record within the drift limit counts as a concurrent write.
-    let mut one = One::new();
+    let mut one = Fixture::new();
     let timestamp = Timestamp::from_wall(WALL + CONFIG.drift_max);
     let ahead = Mutation { version: Version { timestamp, node: NodeId(3) }, ..put(b"ahead", 1) };
     assert!(matches!(one.store.apply(place, &ahead), Ok(Applied::Won { .. })));
@@ -148,34 +148,34 @@ fn write_losing_to_future_record_is_refused() {
 /// A plain write must exceed both the promise and the last flush.
 #[test]
 fn plain_write_must_exceed_promise_and_flush() {
-    let mut one = One::new();
-    assert_eq!(one.say(PeerRequestKind::Prepare, &ballot(5)), PROMISED);
+    let mut one = Fixture::new();
+    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &ballot(5)), PROMISED);
     for number in [4, 5] {
         let answer = one.ask(PeerRequestKind::Write, &put(b"a", number));
         assert_eq!(answer, (preempted(5), Hold::Nothing), "{number}");
     }
-    assert_eq!(one.say(PeerRequestKind::Write, &put(b"b", 6)), WRITTEN);
+    assert_eq!(one.reply_to(PeerRequestKind::Write, &put(b"b", 6)), WRITTEN);
     one.store.floor = version(8);
-    assert_eq!(one.say(PeerRequestKind::Write, &put(b"c", 8)), preempted(8));
+    assert_eq!(one.reply_to(PeerRequestKind::Write, &put(b"c", 8)), preempted(8));
     assert_eq!(
-        one.say(PeerRequestKind::Write, &put(b"d", 9)),
+        one.reply_to(PeerRequestKind::Write, &put(b"d", 9)),
         ReplyKind::Written { replaced: true }
     );
-    assert_eq!(one.read(), (SURE, Some(b"d".to_vec())));
+    assert_eq!(one.read(), (IN_ORDER, Some(b"d".to_vec())));
 }
 
 /// A promise requires a ballot above everything promised, accepted or flushed.
 #[test]
 fn promise_needs_the_highest_ballot() {
-    let mut one = One::new();
+    let mut one = Fixture::new();
     assert_eq!(one.ask(PeerRequestKind::Prepare, &ballot(5)), (PROMISED, Hold::Promise));
     for number in [4, 5] {
         let answer = one.ask(PeerRequestKind::Prepare, &ballot(number));
         assert_eq!(answer, (preempted(5), Hold::Nothing), "{number}");
     }
-    assert_eq!(one.say(PeerRequestKind::Prepare, &ballot(6)), PROMISED);
-    one.say(PeerRequestKind::Write, &put(b"a", 7));
-    assert_eq!(one.say(PeerRequestKind::Prepare, &ballot(7)), preempted(7));
+    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &ballot(6)), PROMISED);
+    one.reply_to(PeerRequestKind::Write, &put(b"a", 7));
+    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &ballot(7)), preempted(7));
     let answer = one.answer(PeerRequestKind::Prepare, &ballot(8));
     assert_eq!(answer.reply.unwrap().kind, PROMISED);
     assert_eq!(
@@ -184,24 +184,24 @@ fn promise_needs_the_highest_ballot() {
         "it tells what it has"
     );
     one.store.floor = version(9);
-    assert_eq!(one.say(PeerRequestKind::Prepare, &ballot(9)), preempted(9));
-    assert_eq!(one.say(PeerRequestKind::Prepare, &ballot(10)), PROMISED);
+    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &ballot(9)), preempted(9));
+    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &ballot(10)), PROMISED);
 }
 
 /// The promise bound is persisted one lease period ahead before the first promise is made.
 #[test]
 fn promise_bound_is_durable_before_first_promise() {
-    let mut one = One::new();
-    one.say(PeerRequestKind::Prepare, &ballot(5));
+    let mut one = Fixture::new();
+    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
     let bound = one.store.promised;
     assert_eq!(bound.timestamp, Timestamp::last_of(WALL + PROMISE_BOUND_MARGIN));
     assert_eq!(bound.node, NodeId(u16::MAX), "applies to any other node in that time");
     assert_eq!(one.store.promise_count, 1);
-    one.say(PeerRequestKind::Prepare, &ballot(6));
-    one.say(PeerRequestKind::Prepare, &Mutation { version: bound, ..ballot(0) });
+    one.reply_to(PeerRequestKind::Prepare, &ballot(6));
+    one.reply_to(PeerRequestKind::Prepare, &Mutation { version: bound, ..ballot(0) });
     assert_eq!(one.store.promise_count, 1, "the lease covers its last version");
     let beyond = Version { timestamp: Timestamp(bound.timestamp.0 + 1), node: NodeId(1) };
-    one.say(PeerRequestKind::Prepare, &Mutation { version: beyond, ..ballot(0) });
+    one.reply_to(PeerRequestKind::Prepare, &Mutation { version: beyond, ..ballot(0) });
     assert_eq!(one.store.promise_count, 2);
     assert!(one.store.promised > beyond);
 }
@@ -209,9 +209,9 @@ fn promise_bound_is_durable_before_first_promise() {
 /// After a restart, every ballot up to the bound counts as promised.
 #[test]
 fn restart_treats_the_bound_as_promised() {
-    let mut one = One::new();
-    one.say(PeerRequestKind::Write, &put(b"a", 4));
-    one.say(PeerRequestKind::Prepare, &ballot(5));
+    let mut one = Fixture::new();
+    one.reply_to(PeerRequestKind::Write, &put(b"a", 4));
+    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
     let bound = one.store.promised;
     one.restart();
     assert_eq!(one.replica.promise_count(), 0);
@@ -219,103 +219,115 @@ fn restart_treats_the_bound_as_promised() {
     let at_bound = Mutation { version: bound, ..put(b"b", 0) };
     for asked in [put(b"b", 5), put(b"b", 9), at_bound] {
         for kind in [PeerRequestKind::Write, PeerRequestKind::Prepare, PeerRequestKind::Accept] {
-            assert_eq!(one.say(kind, &asked), by_bound, "{kind:?}");
+            assert_eq!(one.reply_to(kind, &asked), by_bound, "{kind:?}");
         }
     }
-    assert_eq!(one.read(), (UNSURE, Some(b"a".to_vec())), "a promise for it may be forgotten");
+    assert_eq!(
+        one.read(),
+        (OUT_OF_ORDER, Some(b"a".to_vec())),
+        "a promise for it may be forgotten"
+    );
     let beyond = Version { timestamp: Timestamp(bound.timestamp.0 + 1), node: NodeId(2) };
     assert_eq!(
-        one.say(PeerRequestKind::Accept, &Mutation { version: beyond, ..put(b"c", 0) }),
+        one.reply_to(PeerRequestKind::Accept, &Mutation { version: beyond, ..put(b"c", 0) }),
         ReplyKind::Accepted
     );
-    assert_eq!(one.read(), (SURE, Some(b"c".to_vec())));
+    assert_eq!(one.read(), (IN_ORDER, Some(b"c".to_vec())));
 }
 
 #[test]
 fn absent_record_is_always_certain() {
-    let mut one = One::new();
-    assert_eq!(one.read(), (SURE, None));
-    one.say(PeerRequestKind::Prepare, &ballot(5));
+    let mut one = Fixture::new();
+    assert_eq!(one.read(), (IN_ORDER, None));
+    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
     one.restart();
-    assert_eq!(one.read(), (SURE, None));
+    assert_eq!(one.read(), (IN_ORDER, None));
 }
 
 /// The promised ballot is accepted, and lower ballots are not.
 #[test]
 fn accept_needs_at_least_the_promised_ballot() {
-    let mut one = One::new();
-    one.say(PeerRequestKind::Prepare, &ballot(5));
+    let mut one = Fixture::new();
+    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
     assert_eq!(one.ask(PeerRequestKind::Accept, &put(b"a", 4)), (preempted(5), Hold::Nothing));
     assert_eq!(
         one.ask(PeerRequestKind::Accept, &put(b"b", 5)),
         (ReplyKind::Accepted, Hold::Appended)
     );
-    assert_eq!(one.read(), (SURE, Some(b"b".to_vec())));
+    assert_eq!(one.read(), (IN_ORDER, Some(b"b".to_vec())));
     // Other replicas promised this ballot, and it is above all versions known here.
-    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"c", 6)), ReplyKind::Accepted);
-    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"b", 5)), preempted(6), "it comes too late");
-    one.say(PeerRequestKind::Prepare, &ballot(7));
-    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"d", 8)), ReplyKind::Accepted);
-    assert_eq!(one.read(), (SURE, Some(b"d".to_vec())));
+    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"c", 6)), ReplyKind::Accepted);
+    assert_eq!(
+        one.reply_to(PeerRequestKind::Accept, &put(b"b", 5)),
+        preempted(6),
+        "it comes too late"
+    );
+    one.reply_to(PeerRequestKind::Prepare, &ballot(7));
+    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"d", 8)), ReplyKind::Accepted);
+    assert_eq!(one.read(), (IN_ORDER, Some(b"d".to_vec())));
 }
 
 #[test]
 fn accept_is_idempotent() {
-    let mut one = One::new();
-    one.say(PeerRequestKind::Prepare, &ballot(5));
-    one.say(PeerRequestKind::Accept, &put(b"a", 5));
+    let mut one = Fixture::new();
+    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
+    one.reply_to(PeerRequestKind::Accept, &put(b"a", 5));
     assert_eq!(
         one.ask(PeerRequestKind::Accept, &put(b"a", 5)),
         (ReplyKind::Accepted, Hold::Appended)
     );
     // The ballot was already accepted, so a higher promise to another proposer is irrelevant.
-    one.say(PeerRequestKind::Prepare, &ballot(9));
-    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"a", 5)), ReplyKind::Accepted);
-    assert_eq!(one.say(PeerRequestKind::Prepare, &ballot(9)), preempted(9), "which holds");
+    one.reply_to(PeerRequestKind::Prepare, &ballot(9));
+    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"a", 5)), ReplyKind::Accepted);
+    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &ballot(9)), preempted(9), "which holds");
     one.restart();
     let bound = ReplyKind::Preempted { by: one.store.promised.into() };
-    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"a", 5)), bound, "who can tell how it came");
+    assert_eq!(
+        one.reply_to(PeerRequestKind::Accept, &put(b"a", 5)),
+        bound,
+        "who can tell how it came"
+    );
 }
 
 /// A record that reached the store another way is neither overwritten nor treated as accepted.
 #[test]
 fn merged_record_is_neither_overwritten_nor_accepted() {
-    let mut one = One::new();
-    one.say(PeerRequestKind::Prepare, &ballot(5));
+    let mut one = Fixture::new();
+    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
     one.store.apply(Slot::of(b"k").first(), &put(b"a", 9)).unwrap();
-    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"b", 5)), preempted(9));
+    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"b", 5)), preempted(9));
     // At the floor, the record may have come from a merge that is no longer tracked.
     one.replica = Replica::new(version(9));
-    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"a", 9)), preempted(9));
-    assert_eq!(one.read(), (UNSURE, Some(b"a".to_vec())));
+    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"a", 9)), preempted(9));
+    assert_eq!(one.read(), (OUT_OF_ORDER, Some(b"a".to_vec())));
 }
 
 /// A repair that changes nothing leaves the record marked as accepted.
 #[test]
 fn redundant_repair_keeps_record_accepted() {
-    let mut one = One::new();
-    one.say(PeerRequestKind::Write, &put(b"b", 5));
-    one.say(PeerRequestKind::Prepare, &ballot(9));
-    assert_eq!(one.say(PeerRequestKind::Repair, &put(b"a", 4)), WRITTEN);
-    assert_eq!(one.say(PeerRequestKind::Repair, &put(b"b", 5)), WRITTEN);
-    assert_eq!(one.read(), (SURE, Some(b"b".to_vec())));
+    let mut one = Fixture::new();
+    one.reply_to(PeerRequestKind::Write, &put(b"b", 5));
+    one.reply_to(PeerRequestKind::Prepare, &ballot(9));
+    assert_eq!(one.reply_to(PeerRequestKind::Repair, &put(b"a", 4)), WRITTEN);
+    assert_eq!(one.reply_to(PeerRequestKind::Repair, &put(b"b", 5)), WRITTEN);
+    assert_eq!(one.read(), (IN_ORDER, Some(b"b".to_vec())));
     // Once a repair has changed the record, later repairs do not restore that mark.
-    one.say(PeerRequestKind::Repair, &put(b"c", 6));
-    one.say(PeerRequestKind::Repair, &put(b"c", 6));
-    one.say(PeerRequestKind::Repair, &put(b"d", 7));
-    assert_eq!(one.read(), (UNSURE, Some(b"d".to_vec())));
+    one.reply_to(PeerRequestKind::Repair, &put(b"c", 6));
+    one.reply_to(PeerRequestKind::Repair, &put(b"c", 6));
+    one.reply_to(PeerRequestKind::Repair, &put(b"d", 7));
+    assert_eq!(one.read(), (OUT_OF_ORDER, Some(b"d".to_vec())));
 }
 
 #[test]
 fn repair_at_or_above_promise_releases_it() {
     for number in [5, 6] {
-        let mut one = One::new();
-        one.say(PeerRequestKind::Prepare, &ballot(5));
+        let mut one = Fixture::new();
+        one.reply_to(PeerRequestKind::Prepare, &ballot(5));
         assert_eq!(one.replica.promise_count(), 1);
         assert_eq!(one.ask(PeerRequestKind::Repair, &put(b"a", number)), (WRITTEN, Hold::Appended));
         assert_eq!(one.replica.promise_count(), 0, "{number}");
-        assert_eq!(one.read(), (SURE, Some(b"a".to_vec())));
-        let answer = one.say(PeerRequestKind::Accept, &put(b"b", 5));
+        assert_eq!(one.read(), (IN_ORDER, Some(b"a".to_vec())));
+        let answer = one.reply_to(PeerRequestKind::Accept, &put(b"b", 5));
         if number == 6 {
             assert_eq!(answer, preempted(6));
         }
@@ -325,71 +337,71 @@ fn repair_at_or_above_promise_releases_it() {
 /// A repair with request ID 0 is applied without a reply.
 #[test]
 fn unnumbered_repair_gets_no_answer() {
-    let mut one = One::new();
+    let mut one = Fixture::new();
     let ask = PeerRequest { request: 0, epoch: one.view.epoch(), kind: PeerRequestKind::Repair };
     assert_eq!(one.handle(ask, &put(b"a", 5)).unwrap().reply, None);
-    assert_eq!(one.read(), (SURE, Some(b"a".to_vec())));
+    assert_eq!(one.read(), (IN_ORDER, Some(b"a".to_vec())));
 }
 
 /// A flushed ballot is neither promised nor accepted again.
 #[test]
 fn flushed_ballots_are_refused() {
-    let mut one = One::new();
-    one.say(PeerRequestKind::Prepare, &ballot(5));
+    let mut one = Fixture::new();
+    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
     one.store.floor = version(5);
     assert_eq!(
-        one.say(PeerRequestKind::Accept, &put(b"a", 5)),
+        one.reply_to(PeerRequestKind::Accept, &put(b"a", 5)),
         preempted(5),
         "though it was promised"
     );
-    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"a", 6)), ReplyKind::Accepted);
+    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"a", 6)), ReplyKind::Accepted);
     // A version at the flush floor is rejected even without a promise.
-    let mut one = One::new();
+    let mut one = Fixture::new();
     one.store.floor = version(8);
-    assert_eq!(one.say(PeerRequestKind::Accept, &put(b"a", 8)), preempted(8));
+    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"a", 8)), preempted(8));
 }
 
 /// A promise is dropped exactly when the key's version reaches it.
 #[test]
 fn promise_lasts_until_a_version_reaches_it() {
-    let mut one = One::new();
-    one.say(PeerRequestKind::Prepare, &ballot(5));
-    one.say(PeerRequestKind::Accept, &put(b"a", 4));
-    one.say(PeerRequestKind::Write, &put(b"a", 4));
+    let mut one = Fixture::new();
+    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
+    one.reply_to(PeerRequestKind::Accept, &put(b"a", 4));
+    one.reply_to(PeerRequestKind::Write, &put(b"a", 4));
     assert_eq!(one.replica.promise_count(), 1);
-    one.say(PeerRequestKind::Accept, &put(b"a", 5));
+    one.reply_to(PeerRequestKind::Accept, &put(b"a", 5));
     assert_eq!(one.replica.promise_count(), 0);
-    one.say(PeerRequestKind::Prepare, &ballot(6));
-    one.say(PeerRequestKind::Prepare, &ballot(7));
+    one.reply_to(PeerRequestKind::Prepare, &ballot(6));
+    one.reply_to(PeerRequestKind::Prepare, &ballot(7));
     assert_eq!(one.replica.promise_count(), 1, "a key has one");
-    one.say(PeerRequestKind::Write, &put(b"b", 8));
+    one.reply_to(PeerRequestKind::Write, &put(b"b", 8));
     assert_eq!(one.replica.promise_count(), 0);
 }
 
 /// When the promise limit is exceeded, the floor covers the oldest ones.
 #[test]
 fn excess_promises_fold_into_the_floor() {
-    let mut one = One::new();
+    let mut one = Fixture::new();
     let keys: Vec<String> = (0..=PROMISE_COUNT_MAX).map(|it| format!("k{it}")).collect();
     let at = |index: usize| Mutation { key: keys[index].as_bytes(), ..ballot(index as u64 + 10) };
-    one.say(PeerRequestKind::Write, &Mutation { version: version(1), ..put(b"v", 0) });
+    one.reply_to(PeerRequestKind::Write, &Mutation { version: version(1), ..put(b"v", 0) });
     for index in 0..PROMISE_COUNT_MAX {
-        assert_eq!(one.say(PeerRequestKind::Prepare, &at(index)), PROMISED);
+        assert_eq!(one.reply_to(PeerRequestKind::Prepare, &at(index)), PROMISED);
     }
-    assert_eq!(one.read(), (SURE, Some(b"v".to_vec())));
+    assert_eq!(one.read(), (IN_ORDER, Some(b"v".to_vec())));
     assert_eq!(
-        one.say(PeerRequestKind::Write, &put(b"w", 2)),
+        one.reply_to(PeerRequestKind::Write, &put(b"w", 2)),
         ReplyKind::Written { replaced: true }
     );
-    assert_eq!(one.say(PeerRequestKind::Prepare, &at(PROMISE_COUNT_MAX)), PROMISED);
+    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &at(PROMISE_COUNT_MAX)), PROMISED);
     assert_eq!(one.replica.promise_count(), PROMISE_COUNT_MAX);
     // The first promise was dropped, and all versions up to it count as promised.
     let first = Mutation { value: Some(b"v"), ..at(0) };
-    assert_eq!(one.say(PeerRequestKind::Write, &first), preempted(10));
-    assert_eq!(one.say(PeerRequestKind::Write, &put(b"x", 10)), preempted(10));
-    assert_eq!(one.read(), (UNSURE, Some(b"w".to_vec())));
+    assert_eq!(one.reply_to(PeerRequestKind::Write, &first), preempted(10));
+    assert_eq!(one.reply_to(PeerRequestKind::Write, &put(b"x", 10)), preempted(10));
+    assert_eq!(one.read(), (OUT_OF_ORDER, Some(b"w".to_vec())));
     assert_eq!(
-        one.say(PeerRequestKind::Accept, &Mutation { value: Some(b"v"), ..at(1) }),
+        one.reply_to(PeerRequestKind::Accept, &Mutation { value: Some(b"v"), ..at(1) }),
         ReplyKind::Accepted
     );
 }
@@ -404,10 +416,10 @@ fn replica_serves_only_its_slots_and_epoch() {
         PeerRequestKind::Prepare,
         PeerRequestKind::Accept,
     ];
-    let (epoch, mutation) = (One::new().view.epoch(), put(b"a", 5));
+    let (epoch, mutation) = (Fixture::new().view.epoch(), put(b"a", 5));
     let refused = |reason| ReplyKind::Refused { epoch, reason };
     for kind in kinds {
-        let mut one = One::new();
+        let mut one = Fixture::new();
         for replica_state in [ReplicaState::Frozen, ReplicaState::Empty, ReplicaState::Recovering] {
             one.replica_state = replica_state;
             let reason = match replica_state {
@@ -425,15 +437,15 @@ fn replica_serves_only_its_slots_and_epoch() {
         assert!(one.store.records.is_empty());
         assert_eq!(one.replica.promise_count(), 0);
     }
-    let mut one = One::new();
+    let mut one = Fixture::new();
     one.replica_state = ReplicaState::Recovering;
-    assert_eq!(one.say(PeerRequestKind::Write, &mutation), WRITTEN, "it takes what is new");
-    assert_eq!(one.say(PeerRequestKind::Repair, &put(b"b", 6)), WRITTEN);
+    assert_eq!(one.reply_to(PeerRequestKind::Write, &mutation), WRITTEN, "it takes what is new");
+    assert_eq!(one.reply_to(PeerRequestKind::Repair, &put(b"b", 6)), WRITTEN);
 }
 
 #[test]
 fn replica_rejects_keys_it_does_not_own() {
-    let mut one = One::in_cluster_of(4);
+    let mut one = Fixture::in_cluster_of(4);
     let epoch = one.view.epoch();
     let is_foreign = |it: &Vec<u8>| !one.view.is_mine(Slot::of(it).first());
     let key = (0..1_000).map(|it| format!("k{it}").into_bytes()).find(is_foreign).unwrap();
@@ -441,7 +453,7 @@ fn replica_rejects_keys_it_does_not_own() {
         one.replica_state = replica_state;
         let refused = ReplyKind::Refused { epoch, reason: Reason::NotMine };
         assert_eq!(
-            one.say(PeerRequestKind::Write, &Mutation { key: &key, ..put(b"a", 5) }),
+            one.reply_to(PeerRequestKind::Write, &Mutation { key: &key, ..put(b"a", 5) }),
             refused
         );
     }
@@ -450,7 +462,7 @@ fn replica_rejects_keys_it_does_not_own() {
 
 #[test]
 fn clock_request_is_always_served() {
-    let mut one = One::new();
+    let mut one = Fixture::new();
     one.replica_state = ReplicaState::Empty;
     let ask = PeerRequest { request: REQUEST, epoch: 0, kind: PeerRequestKind::Clock };
     let answer = one.handle(ask, &ballot(0)).unwrap();
@@ -469,15 +481,22 @@ fn versions_advance_the_clock_unless_too_far() {
         PeerRequestKind::Prepare,
         PeerRequestKind::Accept,
     ] {
-        let mut one = One::new();
+        let mut one = Fixture::new();
         let drift = ReplyKind::Refused { epoch: one.view.epoch(), reason: Reason::Drift };
-        assert_eq!(one.say(kind, &Mutation { version: far, ..put(b"a", 0) }), drift, "{kind:?}");
+        assert_eq!(
+            one.reply_to(kind, &Mutation { version: far, ..put(b"a", 0) }),
+            drift,
+            "{kind:?}"
+        );
         assert!(one.store.records.is_empty() && one.store.promised == Version::ZERO);
-        one.say(kind, &put(b"a", 5));
+        one.reply_to(kind, &put(b"a", 5));
         assert_eq!(one.clock.latest(), version(5).timestamp, "{kind:?}");
     }
-    let mut one = One::new();
-    assert_eq!(one.say(PeerRequestKind::Read, &Mutation { version: far, ..ballot(0) }), SURE);
+    let mut one = Fixture::new();
+    assert_eq!(
+        one.reply_to(PeerRequestKind::Read, &Mutation { version: far, ..ballot(0) }),
+        IN_ORDER
+    );
     assert_eq!(one.clock.latest(), Timestamp::ZERO, "what is read has no version yet");
 }
 
@@ -485,13 +504,13 @@ fn versions_advance_the_clock_unless_too_far() {
 #[test]
 fn store_errors_refuse_and_busy_stores_retry() {
     for kind in [PeerRequestKind::Write, PeerRequestKind::Repair, PeerRequestKind::Accept] {
-        let mut one = One::new();
-        one.say(PeerRequestKind::Prepare, &ballot(5));
+        let mut one = Fixture::new();
+        one.reply_to(PeerRequestKind::Prepare, &ballot(5));
         one.store.is_full = true;
         let full = ReplyKind::Refused { epoch: one.view.epoch(), reason: Reason::DiskFull };
         assert_eq!(one.ask(kind, &put(b"a", 6)), (full, Hold::Nothing), "{kind:?}");
         assert_eq!(one.replica.promise_count(), 1, "{kind:?}");
-        assert_eq!(one.read(), (SURE, None));
+        assert_eq!(one.read(), (IN_ORDER, None));
     }
     for kind in [
         PeerRequestKind::Write,
@@ -500,7 +519,7 @@ fn store_errors_refuse_and_busy_stores_retry() {
         PeerRequestKind::Prepare,
         PeerRequestKind::Read,
     ] {
-        let mut one = One::new();
+        let mut one = Fixture::new();
         one.store.is_busy = true;
         let ask = PeerRequest { request: REQUEST, epoch: one.view.epoch(), kind };
         assert_eq!(one.handle(ask, &put(b"a", 5)).unwrap_err(), Busy, "{kind:?}");

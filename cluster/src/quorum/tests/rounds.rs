@@ -1,6 +1,6 @@
 //! The outcome reported for a read-modify-write stays valid however often its round is retried.
 
-use super::kit::{CONFIG, End, is_acknowledged};
+use super::kit::{CONFIG, OpResult, is_acknowledged};
 use super::script::{Script, promised, proposed, record};
 use super::*;
 use crate::model::{NodeId, Timestamp, Version};
@@ -22,7 +22,7 @@ fn two_in_a_round(script: &mut Script) -> (OpId, OpId) {
     script.reply(2, promised(), Some(&record(b"k", b"x", 5)));
     script.reply(1, ReplyKind::Accepted, None);
     script.reply(2, ReplyKind::Accepted, None);
-    assert!(script.ends.contains_key(&before));
+    assert!(script.results.contains_key(&before));
     assert_eq!(script.last().1.kind, PeerRequestKind::Prepare, "the two begin");
     (early, late)
 }
@@ -33,7 +33,7 @@ fn possibly_accepted_round_keeps_all_its_changes() {
     let mut script = Script::new(3);
     let (early, late) = two_in_a_round(&mut script);
     let base = record(b"k", b"x", 5);
-    let letters = |script: &Script| script.made[&late].clone();
+    let letters = |script: &Script| script.computed_values[&late].clone();
     // Replica 3 accepts the first attempt, and the other two reject it.
     script.reply(1, promised(), Some(&base));
     script.reply(2, promised(), Some(&base));
@@ -45,8 +45,12 @@ fn possibly_accepted_round_keeps_all_its_changes() {
     script.reply(3, ReplyKind::Accepted, None);
     // The first operation's deadline passes.
     script.now = script.now + CONFIG.request_timeout / 2;
-    script.run_until_asked(PeerRequestKind::Prepare);
-    assert!(matches!(script.ends[&early], End::Done(Outcome::Unknown(_))), "{:?}", script.ends);
+    script.run_until_sent(PeerRequestKind::Prepare);
+    assert!(
+        matches!(script.results[&early], OpResult::Done(Outcome::Unknown(_))),
+        "{:?}",
+        script.results
+    );
     // The second attempt's majority has not seen the first, and no replica accepts the second.
     script.reply(1, promised(), Some(&base));
     script.reply(2, promised(), Some(&base));
@@ -58,7 +62,7 @@ fn possibly_accepted_round_keeps_all_its_changes() {
     script.preempted(2);
     script.preempted(3);
     // The third majority finds the first attempt.
-    script.run_until_asked(PeerRequestKind::Prepare);
+    script.run_until_sent(PeerRequestKind::Prepare);
     script.reply(1, promised(), Some(&base));
     let found = Mutation { ..proposed(&first) };
     script.reply(3, promised(), Some(&found));
@@ -66,7 +70,7 @@ fn possibly_accepted_round_keeps_all_its_changes() {
     assert_eq!(proposed(&third).value, Some(&both[..]));
     script.reply(1, ReplyKind::Accepted, None);
     script.reply(3, ReplyKind::Accepted, None);
-    assert!(is_acknowledged(&script.ends[&late]));
+    assert!(is_acknowledged(&script.results[&late]));
     assert_eq!(letters(&script), both, "the reply matches the stored state");
     let stats = script.coordinator.stats();
     assert_eq!((stats.long_reads, stats.rounds, stats.changes, stats.retries), (1, 2, 2, 2));
@@ -81,14 +85,18 @@ fn unapplied_change_is_in_no_later_try() {
     script.preempted(2);
     script.preempted(3);
     script.now = script.now + CONFIG.request_timeout / 2;
-    script.run_until_asked(PeerRequestKind::Prepare);
-    assert!(matches!(script.ends[&early], End::Done(Outcome::NotApplied(_))), "{:?}", script.ends);
+    script.run_until_sent(PeerRequestKind::Prepare);
+    assert!(
+        matches!(script.results[&early], OpResult::Done(Outcome::NotApplied(_))),
+        "{:?}",
+        script.results
+    );
     let base = record(b"k", b"x", 5);
     script.reply(1, promised(), Some(&base));
     script.reply(2, promised(), Some(&base));
-    let made = script.made[&late].clone();
-    assert_eq!(made.len(), 2, "x and its own letter");
-    assert_eq!(proposed(&script.last().2).value, Some(&made[..]));
+    let computed_values = script.computed_values[&late].clone();
+    assert_eq!(computed_values.len(), 2, "x and its own letter");
+    assert_eq!(proposed(&script.last().2).value, Some(&computed_values[..]));
     assert_eq!(script.coordinator.stats().retries, 1, "the first tries are none");
 }
 
@@ -116,8 +124,8 @@ fn results_of_one_round_have_rising_versions() {
     let second = script.begin(b"k", Level::Linearizable, OperationKind::Change);
     agree(&mut script);
     agree(&mut script);
-    let written = |op| match script.ends[&op] {
-        End::Done(Outcome::Acknowledged { version, .. }) => version,
+    let written = |op| match script.results[&op] {
+        OpResult::Done(Outcome::Acknowledged { version, .. }) => version,
         ref end => panic!("{end:?}"),
     };
     assert_eq!(script.coordinator.stats().rounds, 2);
@@ -137,9 +145,9 @@ fn round_retries_when_reserved_versions_overlap() {
     let base = Mutation { version, ..record(b"k", b"x", 5) };
     script.reply(1, promised(), Some(&base));
     script.reply(2, promised(), Some(&base));
-    assert!(script.made.is_empty());
-    script.run_until_asked(PeerRequestKind::Prepare);
+    assert!(script.computed_values.is_empty());
+    script.run_until_sent(PeerRequestKind::Prepare);
     script.reply(1, promised(), Some(&base));
     script.reply(2, promised(), Some(&base));
-    assert_eq!(script.made.len(), 2);
+    assert_eq!(script.computed_values.len(), 2);
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rkyv::util::AlignedVec;
 
-use super::kit::{CONFIG, End, value};
+use super::kit::{CONFIG, OpResult, value};
 use super::*;
 use crate::hlc::HybridClock;
 use crate::model::{Timestamp, Version};
@@ -27,9 +27,9 @@ pub(super) struct Script {
     pub(super) now: Instant,
     /// All requests, oldest first.
     pub(super) asked: Vec<(Vec<NodeId>, PeerRequest, Archive)>,
-    pub(super) ends: BTreeMap<OpId, End>,
+    pub(super) results: BTreeMap<OpId, OpResult>,
     /// The last value that the driver computed for each read-modify-write.
-    pub(super) made: BTreeMap<OpId, Vec<u8>>,
+    pub(super) computed_values: BTreeMap<OpId, Vec<u8>>,
     /// The record that each read has returned.
     pub(super) records: BTreeMap<OpId, Archive>,
     pub(super) logged: Vec<Archive>,
@@ -68,8 +68,8 @@ impl Script {
             coordinator: Coordinator::new(config, clock, 1),
             now: Instant::ZERO,
             asked: Vec::new(),
-            ends: BTreeMap::new(),
-            made: BTreeMap::new(),
+            results: BTreeMap::new(),
+            computed_values: BTreeMap::new(),
             records: BTreeMap::new(),
             logged: Vec::new(),
             clocks_asked: Vec::new(),
@@ -140,13 +140,13 @@ impl Script {
                 }
                 CoordinatorOutput::Record { op, record } => {
                     self.records.extend(record.clone().map(|record| (op, record)));
-                    self.ends.insert(op, End::Value(record.and_then(|it| value(&it))));
+                    self.results.insert(op, OpResult::Value(record.and_then(|it| value(&it))));
                 }
                 CoordinatorOutput::Compute { op, record, .. } => {
                     let mut bytes = record.and_then(|it| value(&it)).unwrap_or_default();
                     let (key, letter) = &self.letters[&op];
                     bytes.extend_from_slice(letter.as_bytes());
-                    self.made.insert(op, bytes.clone());
+                    self.computed_values.insert(op, bytes.clone());
                     let computed = Computed::Put(Draft::new(key, Some(&bytes), None));
                     self.coordinator.computed(now, op, computed);
                 }
@@ -162,22 +162,22 @@ impl Script {
                     self.coordinator.on_log_read(now, peer, &slice);
                 }
                 CoordinatorOutput::Done { op, outcome } => {
-                    self.ends.insert(op, End::Done(outcome));
+                    self.results.insert(op, OpResult::Done(outcome));
                 }
             }
         }
         if !self.clocks_are_silent {
             for (node, request) in std::mem::take(&mut self.clocks_asked) {
-                self.show_clock(node, request, now.wall);
+                self.reply_clock(node, request, now.wall);
             }
         }
     }
 
     /// Replies to a clock request.
-    pub(super) fn show_clock(&mut self, node: NodeId, request: u64, wall: WallTime) {
+    pub(super) fn reply_clock(&mut self, node: NodeId, request: u64, wall: WallTime) {
         let (now, kind) = (self.now(), ReplyKind::Clock);
         self.coordinator.on_heard(now, node, wall);
-        self.coordinator.on_answer(now, node, Reply::new(request, kind), None);
+        self.coordinator.on_reply(now, node, Reply::new(request, kind), None);
         self.drain();
     }
 
@@ -195,7 +195,7 @@ impl Script {
         record: Option<&Mutation<'_>>,
     ) {
         let now = self.now();
-        self.coordinator.on_answer(now, NodeId(from), Reply::new(request, kind), record);
+        self.coordinator.on_reply(now, NodeId(from), Reply::new(request, kind), record);
         self.drain();
     }
 
@@ -216,7 +216,7 @@ impl Script {
     }
 
     /// Runs timers until the coordinator sends a request of this kind.
-    pub(super) fn run_until_asked(&mut self, kind: PeerRequestKind) {
+    pub(super) fn run_until_sent(&mut self, kind: PeerRequestKind) {
         let before = self.asked.len();
         let mut ticks = 0;
         while !self.asked[before..].iter().any(|(_, ask, _)| ask.kind == kind) {

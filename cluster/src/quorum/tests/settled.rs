@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::kit::{CONFIG, End, is_acknowledged, text};
+use super::kit::{CONFIG, OpResult, is_acknowledged, text};
 use super::script::{Script, found, promised, record};
 use super::*;
 use crate::model::{Timestamp, Version};
@@ -24,36 +24,36 @@ fn lag(script: &Script) -> Option<u64> {
 fn paused_replica_delays_nothing_and_catches_up() {
     const WRITE_COUNT: usize = 100_000;
     let mut script = Script::new(3);
-    let (mut most_count, mut most_bytes) = (0, 0);
+    let (mut count_max, mut bytes_max) = (0, 0);
     for number in 0..WRITE_COUNT {
         let op = write(&mut script, &[7; 100]);
-        most_count = most_count.max(script.coordinator.op_count());
-        most_bytes = most_bytes.max(script.coordinator.op_bytes());
+        count_max = count_max.max(script.coordinator.op_count());
+        bytes_max = bytes_max.max(script.coordinator.op_bytes());
         let request = script.last().1.request;
         script.answer(1, request, WRITTEN, None);
         script.answer(2, request, WRITTEN, None);
-        assert!(is_acknowledged(&script.ends[&op]), "{number}: {:?}", script.ends[&op]);
+        assert!(is_acknowledged(&script.results[&op]), "{number}: {:?}", script.results[&op]);
         // 50,000 writes per second, each with a timeout of one second.
         script.run_for(Duration::from_micros(20));
         script.asked.clear();
     }
-    assert!(most_count <= 1 + LogSlice::COUNT_MAX, "{most_count} operations in flight");
-    assert!(most_bytes <= 1_000, "{most_bytes} bytes in flight");
+    assert!(count_max <= 1 + LogSlice::COUNT_MAX, "{count_max} operations in flight");
+    assert!(bytes_max <= 1_000, "{bytes_max} bytes in flight");
     // The replica resumes and confirms every write that it receives.
-    let mut fed = 0;
+    let mut resent = 0;
     while lag(&script).is_some() {
         let asked = std::mem::take(&mut script.asked);
         for (_, ask, _) in
             asked.into_iter().filter(|(_, ask, _)| ask.kind == PeerRequestKind::Repair)
         {
-            fed += 1;
+            resent += 1;
             script.answer(3, ask.request, WRITTEN, None);
         }
         script.run_for(Duration::from_millis(1));
     }
     script.run_for(CONFIG.request_timeout * 2);
     assert_eq!((lag(&script), script.logged.len()), (None, WRITE_COUNT));
-    assert!(fed >= WRITE_COUNT - 128, "{fed} of {WRITE_COUNT} were fed");
+    assert!(resent >= WRITE_COUNT - 128, "{resent} of {WRITE_COUNT} were fed");
 }
 
 /// A write that is confirmed late is not missed, but a rejected one is.
@@ -64,7 +64,7 @@ fn refused_write_is_missed_but_late_is_not() {
     let request = script.last().1.request;
     script.reply(1, WRITTEN, None);
     script.reply(2, WRITTEN, None);
-    assert!(is_acknowledged(&script.ends[&op]));
+    assert!(is_acknowledged(&script.results[&op]));
     assert_eq!((script.coordinator.op_count(), script.coordinator.op_bytes()), (0, 0));
     script.answer(3, request, WRITTEN, None);
     script.run_for(CONFIG.request_timeout * 2);
@@ -118,7 +118,7 @@ fn unconfirmed_round_result_counts_as_missed() {
         assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
         script.reply(1, ReplyKind::Accepted, None);
         script.reply(2, ReplyKind::Accepted, None);
-        assert!(is_acknowledged(&script.ends[&op]));
+        assert!(is_acknowledged(&script.results[&op]));
         assert_eq!((script.coordinator.op_count(), script.coordinator.op_bytes()), (0, 0));
         if is_confirmed {
             script.reply(3, ReplyKind::Accepted, None);
@@ -137,7 +137,7 @@ fn late_stale_answer_triggers_read_repair() {
     let (new, old) = (record(b"k", b"new", 9), record(b"k", b"old", 5));
     script.reply(1, found(), Some(&new));
     script.reply(2, found(), Some(&new));
-    assert_eq!(script.ends[&op], text("new"));
+    assert_eq!(script.results[&op], text("new"));
     assert_eq!((script.coordinator.op_count(), script.coordinator.op_bytes()), (0, 0));
     script.answer(3, request, found(), Some(&old));
     let (to, ask, mutation) = script.last();
@@ -163,10 +163,10 @@ fn in_flight_operations_are_bounded_in_bytes() {
     let mut script = Script::new(3);
     let value = vec![7; CONFIG.op_bytes_max / 4];
     let ops: Vec<OpId> = (0..5).map(|_| write(&mut script, &value)).collect();
-    let refused = End::Done(Outcome::NotApplied(Why::Overloaded));
-    assert_eq!(script.ends.get(&ops[2]), None);
-    assert_eq!(script.ends.get(&ops[3]), Some(&refused));
-    assert_eq!(script.ends.get(&ops[4]), Some(&refused));
+    let refused = OpResult::Done(Outcome::NotApplied(Why::Overloaded));
+    assert_eq!(script.results.get(&ops[2]), None);
+    assert_eq!(script.results.get(&ops[3]), Some(&refused));
+    assert_eq!(script.results.get(&ops[4]), Some(&refused));
     assert!(script.coordinator.op_bytes() <= CONFIG.op_bytes_max);
     // Records in replies also count.
     script.run_for(CONFIG.request_timeout);
@@ -175,12 +175,12 @@ fn in_flight_operations_are_bounded_in_bytes() {
     let large = vec![7; CONFIG.op_bytes_max];
     script.reply(1, found(), Some(&record(b"k", &large, 5)));
     let other = script.begin(b"other", Level::One, OperationKind::Read);
-    assert_eq!(script.ends.get(&other), Some(&refused));
+    assert_eq!(script.results.get(&other), Some(&refused));
     script.run_for(CONFIG.request_timeout);
-    assert!(script.ends.contains_key(&read));
+    assert!(script.results.contains_key(&read));
     assert_eq!(script.coordinator.op_bytes(), 0);
     let alone = write(&mut script, &large);
-    assert_eq!(script.ends.get(&alone), None, "one that is alone may be larger");
+    assert_eq!(script.results.get(&alone), None, "one that is alone may be larger");
 }
 
 /// Runs a read that two matching replies decide. Returns its request ID.
@@ -189,7 +189,7 @@ fn decided_read(script: &mut Script, key: &[u8], value: &[u8]) -> u64 {
     let (request, new) = (script.last().1.request, record(key, value, 9));
     script.answer(1, request, found(), Some(&new));
     script.answer(2, request, found(), Some(&new));
-    assert_eq!(script.ends[&op], End::Value(Some(value.to_vec())));
+    assert_eq!(script.results[&op], OpResult::Value(Some(value.to_vec())));
     request
 }
 
@@ -251,7 +251,7 @@ fn read_at_one_repairs_each_late_replica() {
     assert_eq!(script.last().0.len(), 3, "others are asked");
     let request = script.last().1.request;
     script.answer(2, request, found(), Some(&record(b"k", b"new", 9)));
-    assert_eq!(script.ends[&op], text("new"));
+    assert_eq!(script.results[&op], text("new"));
     for late in [1, 3] {
         script.answer(late, request, found(), Some(&record(b"k", b"old", 5)));
         let (to, ask, _) = script.last();
@@ -266,7 +266,7 @@ fn empty_read_is_not_retained() {
     let request = script.last().1.request;
     script.reply(1, found(), None);
     script.reply(2, found(), None);
-    assert_eq!(script.ends[&op], End::Value(None));
+    assert_eq!(script.results[&op], OpResult::Value(None));
     let now = script.now();
     script.coordinator.handle_timeout(now);
     assert!(!is_repaired(&mut script, b"k", request));

@@ -94,8 +94,8 @@ fn own_suspicion_is_refuted_immediately() {
     let mut swim = alone(Config::lan());
     for state in [State::Suspect, State::Dead, State::Left] {
         let before = swim.member(MemberId(1)).unwrap().incarnation;
-        let said = member(1, state, before + 3);
-        let gossip = packet(member(2, State::Alive, 0), Body::Gossip, &[said]);
+        let claimed_state = member(1, state, before + 3);
+        let gossip = packet(member(2, State::Alive, 0), Body::Gossip, &[claimed_state]);
         let answers = sent(&datagram(&mut swim, AT, &gossip));
         assert_eq!(answers.len(), 1);
         let (to, answer) = &answers[0];
@@ -112,8 +112,8 @@ fn own_suspicion_is_refuted_immediately() {
 #[test]
 fn exhausted_incarnations_begin_a_new_run() {
     let mut swim = alone(Config::lan());
-    let said = member(1, State::Dead, u32::MAX);
-    datagram(&mut swim, AT, &packet(member(2, State::Alive, 0), Body::Gossip, &[said]));
+    let claimed_state = member(1, State::Dead, u32::MAX);
+    datagram(&mut swim, AT, &packet(member(2, State::Alive, 0), Body::Gossip, &[claimed_state]));
     let me = swim.member(MemberId(1)).unwrap();
     assert_eq!((me.run, me.incarnation, me.state), (1_001, 0, State::Alive));
 }
@@ -123,12 +123,12 @@ fn exhausted_incarnations_begin_a_new_run() {
 fn highest_run_is_refuted_by_incarnation() {
     for (run, expected) in [(packet::RUN_MAX - 1, (0, 1)), (packet::RUN_MAX, (4, 0))] {
         let mut swim = alone(Config::lan());
-        let made_up = Member { run, ..member(1, State::Dead, 3) };
-        let bytes = packet(member(2, State::Alive, 0), Body::Gossip, &[made_up]);
+        let forged = Member { run, ..member(1, State::Dead, 3) };
+        let bytes = packet(member(2, State::Alive, 0), Body::Gossip, &[forged]);
         let emitted = sent(&datagram(&mut swim, Instant::ZERO, &bytes));
         let me = emitted.first().expect("others can read it").1.header.sender;
         assert_eq!((me.incarnation, me.run), (expected.0, run + expected.1));
-        assert!(me.rank() > made_up.rank());
+        assert!(me.rank() > forged.rank());
     }
 }
 

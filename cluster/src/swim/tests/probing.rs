@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns member 1 after it has learned of all members up to number `last`.
-fn acquainted(last: u64) -> (Swim, Instant) {
+fn with_members(last: u64) -> (Swim, Instant) {
     let mut swim = alone(Config::lan());
     let claims: Vec<Member> = (3..=last).map(|id| member(id, State::Alive, 0)).collect();
     let two = member(2, State::Alive, 0);
@@ -19,17 +19,17 @@ fn acquainted(last: u64) -> (Swim, Instant) {
     (swim, AT)
 }
 
-/// Runs timers until the state machine sends a packet that matches `is_it`.
+/// Runs timers until the state machine sends a packet that matches `predicate`.
 fn next(
     swim: &mut Swim,
     now: &mut Instant,
-    is_it: impl Fn(&Body) -> bool,
+    predicate: impl Fn(&Body) -> bool,
 ) -> Vec<(SocketAddr, Packet)> {
     for _ in 0..1_000 {
         *now = swim.poll_timeout().unwrap().max(*now);
         swim.handle(*now, Input::Timeout);
         let sent = sent(&outputs(swim));
-        if sent.iter().any(|(_, it)| is_it(&it.body)) {
+        if sent.iter().any(|(_, it)| predicate(&it.body)) {
             return sent;
         }
     }
@@ -43,7 +43,7 @@ fn is_ping(body: &Body) -> bool {
 /// An unresponsive member is pinged again, probed indirectly, then suspected and notified.
 #[test]
 fn unresponsive_member_is_probed_indirectly_then_suspected() {
-    let (mut swim, mut now) = acquainted(5);
+    let (mut swim, mut now) = with_members(5);
     let first = next(&mut swim, &mut now, is_ping);
     let (target, ping) = (first[0].0, first[0].1.body);
     let Body::Ping { target: id, .. } = ping else { panic!("a ping") };
@@ -69,7 +69,7 @@ fn unresponsive_member_is_probed_indirectly_then_suspected() {
 #[test]
 fn nack_clears_self_and_ack_ends_probe() {
     for (is_acked, failed_count) in [(false, 1), (true, 0)] {
-        let (mut swim, mut now) = acquainted(5);
+        let (mut swim, mut now) = with_members(5);
         next(&mut swim, &mut now, is_ping);
         for (to, asked) in next(&mut swim, &mut now, is_ping) {
             let Body::PingReq { nonce, .. } = asked.body else { continue };
@@ -86,7 +86,7 @@ fn nack_clears_self_and_ack_ends_probe() {
 /// An ack from another member or for another probe is ignored.
 #[test]
 fn foreign_ack_is_ignored() {
-    let (mut swim, mut now) = acquainted(2);
+    let (mut swim, mut now) = with_members(2);
     let ping = next(&mut swim, &mut now, is_ping);
     let Body::Ping { nonce, .. } = ping[0].1.body else { panic!("a ping") };
     let wrong = [(member(3, State::Alive, 0), nonce), (member(2, State::Alive, 0), nonce ^ 1)];
@@ -101,7 +101,7 @@ fn foreign_ack_is_ignored() {
 /// An intermediary relays the target's ack and never generates one.
 #[test]
 fn indirect_probe_only_relays_the_answer() {
-    let (mut swim, now) = acquainted(3);
+    let (mut swim, now) = with_members(3);
     let two = member(2, State::Alive, 0);
     for is_answered in [true, false] {
         let asked = Body::PingReq { target: MemberId(9), nonce: 5, address: address(9) };
@@ -125,7 +125,7 @@ fn indirect_probe_only_relays_the_answer() {
 
 #[test]
 fn refutation_is_spread() {
-    let (mut swim, mut now) = acquainted(4);
+    let (mut swim, mut now) = with_members(4);
     let said = packet(member(2, State::Alive, 0), Body::Gossip, &[member(1, State::Dead, 0)]);
     datagram(&mut swim, now, &said);
     let gossip_packet = next(&mut swim, &mut now, |it| *it == Body::Gossip);
@@ -136,7 +136,7 @@ fn refutation_is_spread() {
 /// A member whose own state is stale receives a correction.
 #[test]
 fn stale_member_receives_correction() {
-    let (mut swim, now) = acquainted(3);
+    let (mut swim, now) = with_members(3);
     let newer = Member { run: 2_000, ..member(2, State::Alive, 0) };
     datagram(&mut swim, now, &packet(member(3, State::Alive, 0), Body::Gossip, &[newer]));
     let outdated = packet(member(2, State::Alive, 7), Body::Gossip, &[]);
@@ -146,7 +146,7 @@ fn stale_member_receives_correction() {
 
 #[test]
 fn suspicion_does_not_expire_during_pause() {
-    let (mut swim, now) = acquainted(2);
+    let (mut swim, now) = with_members(2);
     let suspect = member(2, State::Suspect, 0);
     datagram(&mut swim, now, &packet(member(3, State::Alive, 0), Body::Gossip, &[suspect]));
     let awake = now + SECOND * 30;
@@ -161,7 +161,7 @@ fn suspicion_does_not_expire_during_pause() {
 /// A dead member that acks again is asked for a full exchange.
 #[test]
 fn revived_member_is_asked_for_an_exchange() {
-    let (mut swim, mut now) = acquainted(2);
+    let (mut swim, mut now) = with_members(2);
     // A member that was just heard over its link is not declared dead.
     now = now + Config::lan().probe_interval;
     let dead = member(2, State::Dead, 0);
@@ -179,7 +179,7 @@ fn revived_member_is_asked_for_an_exchange() {
 
 #[test]
 fn joining_node_does_not_disseminate_initial_list() {
-    let (mut swim, mut now) = acquainted(5);
+    let (mut swim, mut now) = with_members(5);
     let first = next(&mut swim, &mut now, |it| is_ping(it) || *it == Body::Gossip);
     let claims: Vec<Member> = first[0].1.claims.iter().map(|it| it.member).collect();
     assert_eq!(claims, [member(2, State::Alive, 0)], "only whom it met itself");
@@ -188,7 +188,7 @@ fn joining_node_does_not_disseminate_initial_list() {
 /// Other nodes may declare a member dead because they miss its datagrams.
 #[test]
 fn member_heard_by_link_is_not_called_dead() {
-    let (mut swim, start) = acquainted(3);
+    let (mut swim, start) = with_members(3);
     let (mut now, dead) = (start, member(2, State::Dead, 0));
     let mut run = |swim: &mut Swim, time: Duration, is_heard: bool| {
         let end = now + time;

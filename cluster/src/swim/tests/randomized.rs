@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// Returns the observable state of a state machine.
-fn known(swim: &Swim) -> (Vec<Member>, u32, Option<Instant>) {
+fn observable_state(swim: &Swim) -> (Vec<Member>, u32, Option<Instant>) {
     (swim.members().copied().collect(), swim.local_health(), swim.poll_timeout())
 }
 
@@ -14,11 +14,11 @@ proptest! {
     fn invalid_packet_changes_nothing(bytes: Vec<u8>) {
         let mut swim = alone(Config::lan());
         datagram(&mut swim, AT, &packet(member(2, State::Alive, 0), Body::Gossip, &[]));
-        let before = known(&swim);
+        let before = observable_state(&swim);
         prop_assert_eq!(datagram(&mut swim, AT, &bytes), []);
         swim.handle(AT, Input::Exchange { sender: Sender::Unproven, bytes: &bytes });
         prop_assert_eq!(swim.poll_output(), None);
-        prop_assert_eq!(known(&swim), before);
+        prop_assert_eq!(observable_state(&swim), before);
         prop_assert_eq!(swim.stats().bad_packet_count, 2);
     }
 

@@ -41,44 +41,45 @@ impl Consensus {
         now: Instant,
         filled: Vec<(u64, Filled)>,
     ) -> Vec<(u64, Filled)> {
-        let mut known = BTreeSet::new();
+        let mut queued = BTreeSet::new();
         for change_request in &self.requested {
             if let Change::Fill(filled) = &change_request.change {
-                known.extend(filled.iter().copied());
+                queued.extend(filled.iter().copied());
             }
         }
         let mut update = filled;
-        update.retain(|it| known.insert(*it));
+        update.retain(|it| queued.insert(*it));
         update.truncate(FILLED_COUNT_MAX);
         if update.is_empty() {
             return update;
         }
         let is_idle = self.proposal.is_none();
-        let mut left = &update[..];
+        let mut remaining = &update[..];
         for change_request in self
             .requested
             .iter_mut()
             .filter(|change_request| is_idle && !change_request.has_sent_accept)
         {
             if let Change::Fill(filled) = &mut change_request.change {
-                let (more, rest) = left.split_at(left.len().min(FILLED_COUNT_MAX - filled.len()));
+                let (more, rest) =
+                    remaining.split_at(remaining.len().min(FILLED_COUNT_MAX - filled.len()));
                 filled.extend(more);
-                left = rest;
+                remaining = rest;
             }
         }
-        let has_time = is_idle && self.retry_at.is_none();
-        if !left.is_empty() {
-            self.request_change(now, ChangeOptions::default(), Change::Fill(left.to_vec()));
+        let is_unscheduled = is_idle && self.retry_at.is_none();
+        if !remaining.is_empty() {
+            self.request_change(now, ChangeOptions::default(), Change::Fill(remaining.to_vec()));
         }
-        if has_time || self.retry_at.is_some_and(|at| at > now + self.pause()) {
-            self.retry_at = Some(now + self.pause());
+        if is_unscheduled || self.retry_at.is_some_and(|at| at > now + self.proposal_delay()) {
+            self.retry_at = Some(now + self.proposal_delay());
         }
         update
     }
 
     /// Returns the delay before the first queued change is proposed while no proposal is in flight.
     /// The delay leaves time for more backfill reports, or for the batching voter to propose.
-    pub(super) fn pause(&self) -> Duration {
+    pub(super) fn proposal_delay(&self) -> Duration {
         let Some(Change::Fill(filled)) =
             self.requested.front().map(|change_request| &change_request.change)
         else {

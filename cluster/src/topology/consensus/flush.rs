@@ -18,27 +18,32 @@ use crate::topology::{Epoch, Refusal};
 pub(super) struct PendingFlush {
     change_request: ChangeRequest,
     epoch: Epoch,
-    cut: Timestamp,
+    cutoff: Timestamp,
     /// Earliest time at which every clock may have passed the cutoff.
     check_at: Instant,
 }
 
 impl Consensus {
     /// Completes the change requests that a chosen proposal satisfies: immediately, or for a flush,
-    /// once all clocks have passed `cut`.
-    pub(super) fn fulfil(
+    /// once all clocks have passed `cutoff`.
+    pub(super) fn complete_requests(
         &mut self,
         now: Instant,
         requested: Vec<ChangeRequest>,
-        cut: Option<Timestamp>,
+        cutoff: Option<Timestamp>,
     ) {
         let epoch = Epoch(self.stamp.epoch);
         for change_request in requested {
-            match cut.filter(|_| change_request.tag.is_some()) {
-                Some(cut) => {
-                    self.flushes.push(PendingFlush { change_request, epoch, cut, check_at: now });
+            match cutoff.filter(|_| change_request.tag.is_some()) {
+                Some(cutoff) => {
+                    self.flushes.push(PendingFlush {
+                        change_request,
+                        epoch,
+                        cutoff,
+                        check_at: now,
+                    });
                 }
-                None => self.end_change_request(&change_request, Ok(epoch)),
+                None => self.finish_request(&change_request, Ok(epoch)),
             }
         }
         self.complete_flushes(now);
@@ -58,18 +63,18 @@ impl Consensus {
                 continue;
             }
             // Until then, a slow clock may issue versions that the flush removes.
-            let clear_at = flush.cut.wall() + drift_max;
-            let left = clear_at.saturating_since(self.wall);
+            let clear_at = flush.cutoff.wall() + drift_max;
+            let remaining = clear_at.saturating_since(self.wall);
             if self.wall > clear_at {
-                self.end_change_request(&flush.change_request, Ok(flush.epoch));
-            } else if left > CHANGE_TIMEOUT + drift_max * 3 {
+                self.finish_request(&flush.change_request, Ok(flush.epoch));
+            } else if remaining > CHANGE_TIMEOUT + drift_max * 3 {
                 // A clock is off by more than the drift limit. Fail instead of waiting, possibly
                 // for hours.
                 let change_request =
                     ChangeRequest { has_sent_accept: true, ..flush.change_request };
-                self.end_change_request(&change_request, Err(Refusal::ClocksApart));
+                self.finish_request(&change_request, Err(Refusal::ClocksApart));
             } else {
-                let check_at = now + left + Duration::from_millis(1);
+                let check_at = now + remaining + Duration::from_millis(1);
                 self.flushes.push(PendingFlush { check_at, ..flush });
             }
         }
@@ -79,12 +84,12 @@ impl Consensus {
 impl Proposal {
     /// Returns the flush cutoff if members' clocks may not have passed it when the proposal is
     /// chosen.
-    pub(super) fn open_cut(&self) -> Option<Timestamp> {
+    pub(super) fn pending_cutoff(&self) -> Option<Timestamp> {
         // A member that has promised accepts no writes until its clock has passed the other
         // members' clocks at the time of the promise.
-        let are_all_still =
+        let are_all_frozen =
             !self.has_promise_timed_out && self.drift_max + PROPOSAL_TIMEOUT <= FREEZE_TIME;
-        let is_open = self.change.is_flush() && !are_all_still;
-        is_open.then_some(Timestamp(self.value.cleared_timestamp))
+        let is_pending = self.change.is_flush() && !are_all_frozen;
+        is_pending.then_some(Timestamp(self.value.cleared_timestamp))
     }
 }

@@ -9,15 +9,15 @@ use crate::topology::tests::member as plain;
 
 /// Values taken from the state machine's own messages. They reach deeper states than random values.
 #[derive(Default)]
-pub(crate) struct Known {
+pub(crate) struct Observed {
     ballots: Vec<Ballot>,
     topologies: Vec<Topology>,
     changes: Vec<Change>,
 }
 
-impl Known {
+impl Observed {
     /// Collects the values of a request.
-    pub(crate) fn note(&mut self, request: &Request) {
+    pub(crate) fn record_request(&mut self, request: &Request) {
         match request {
             Request::Prepare { ballot, .. } => self.ballots.push(*ballot),
             Request::Accept { ballot, change, .. } => {
@@ -31,7 +31,7 @@ impl Known {
     }
 
     /// Collects the values of an installed topology.
-    pub(crate) fn note_topology(&mut self, topology: &Topology) {
+    pub(crate) fn record_topology(&mut self, topology: &Topology) {
         self.topologies.push(topology.clone());
         self.topologies.drain(..self.topologies.len().saturating_sub(8));
     }
@@ -211,13 +211,13 @@ pub(crate) fn change(source: &mut Source<'_>) -> Change {
 }
 
 /// Encodes a request, possibly corrupts it, and decodes it. Returns `None` if decoding fails.
-pub(crate) fn request_on_the_wire(source: &mut Source<'_>, known: &Known) -> Option<Request> {
+pub(crate) fn request_on_the_wire(source: &mut Source<'_>, known: &Observed) -> Option<Request> {
     let mut bytes = known.request(source).encode();
     source.damage(&mut bytes);
     Request::decode(&bytes).ok()
 }
 
-pub(crate) fn answer_on_the_wire(source: &mut Source<'_>, known: &Known) -> Option<Response> {
+pub(crate) fn response_on_the_wire(source: &mut Source<'_>, known: &Observed) -> Option<Response> {
     let mut bytes = known.response(source).encode();
     source.damage(&mut bytes);
     Response::decode(&bytes).ok()
@@ -229,11 +229,11 @@ struct Rig {
     now: Instant,
     wall: WallTime,
     durable: Option<Vec<u8>>,
-    known: Known,
+    known: Observed,
     /// Requests that have no reply yet.
     open: BTreeSet<ReplyTo>,
     surveys: Vec<ReplyTo>,
-    via_count: u64,
+    request_count: u64,
 }
 
 impl Rig {
@@ -246,10 +246,10 @@ impl Rig {
             now: Instant::ZERO,
             wall: WallTime::from_millis(1_000_000),
             durable: None,
-            known: Known::default(),
+            known: Observed::default(),
             open: BTreeSet::new(),
             surveys: Vec::new(),
-            via_count: 0,
+            request_count: 0,
         };
         rig.drain();
         rig
@@ -268,12 +268,12 @@ impl Rig {
             }
             1..=3 => {
                 let Some(request) = request_on_the_wire(source, &self.known) else { return };
-                self.via_count += 1;
-                self.open.insert(ReplyTo(self.via_count));
-                Input::Request(ReplyTo(self.via_count), request)
+                self.request_count += 1;
+                self.open.insert(ReplyTo(self.request_count));
+                Input::Request(ReplyTo(self.request_count), request)
             }
             4 | 5 => {
-                let Some(response) = answer_on_the_wire(source, &self.known) else { return };
+                let Some(response) = response_on_the_wire(source, &self.known) else { return };
                 Input::Response(address(source), response)
             }
             6 => {
@@ -311,14 +311,14 @@ impl Rig {
                 ConsensusOutput::Persist(bytes) => self.durable = Some(bytes),
                 ConsensusOutput::PeerRequest(_, request) => {
                     assert_eq!(Request::decode(&request.encode()).as_ref(), Ok(&request));
-                    self.known.note(&request);
+                    self.known.record_request(&request);
                 }
                 ConsensusOutput::Response(reply_to, response) => {
                     assert!(self.open.remove(&reply_to), "a request has one answer");
                     assert_eq!(Response::decode(&response.encode()).as_ref(), Ok(&response));
                 }
                 ConsensusOutput::Survey(reply_to) => self.surveys.push(reply_to),
-                ConsensusOutput::Install(topology) => self.known.note_topology(&topology),
+                ConsensusOutput::Install(topology) => self.known.record_topology(&topology),
                 ConsensusOutput::Thaw
                 | ConsensusOutput::Done(..)
                 | ConsensusOutput::Rejected(..)
@@ -360,7 +360,7 @@ fn fuzz_consensus_decoders_reject_arbitrary_bytes() {
 #[test]
 fn fuzz_damaged_topology_file_never_panics() {
     fuzz::run!(2_000, 400, |source| {
-        let known = Known::default();
+        let known = Observed::default();
         let vote = Vote {
             promised: known.ballot(source),
             accepted: source.flag().then(|| (known.ballot(source), known.change(source))),

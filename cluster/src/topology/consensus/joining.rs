@@ -49,10 +49,11 @@ impl Consensus {
     /// member that has moved. That member later announces its new address itself.
     fn free_address(&self, current: &Topology, joiner: &Member) -> Option<Change> {
         current.member(joiner.id())?;
-        let is_there = |it: &&Member| it.id != joiner.id && it.address == joiner.address;
-        let before = current.members.iter().find(is_there)?;
-        let has_moved = self.address_of(before) != before.address;
-        has_moved.then(|| Change::Join(Member { address: nowhere(before.node), ..before.clone() }))
+        let has_address = |it: &&Member| it.id != joiner.id && it.address == joiner.address;
+        let occupant = current.members.iter().find(has_address)?;
+        let has_moved = self.address_of(occupant) != occupant.address;
+        has_moved
+            .then(|| Change::Join(Member { address: nowhere(occupant.node), ..occupant.clone() }))
     }
 
     /// Returns true if this node is not a member of `topology`, so no other node has its data.
@@ -78,28 +79,28 @@ impl Consensus {
     pub(super) fn on_settled(&mut self, now: Instant, round: u64, floor: Timestamp) {
         let own = self.own.member.id;
         let change = Change::Settled(own, round, floor.0);
-        let is_known = self.durable.current.as_ref().is_none_or(|it| it.after(&change) == Ok(None));
-        let is_requested =
-            |it: &ChangeRequest| matches!(it.change, Change::Settled(_, its, _) if its == round);
-        if !is_known && !self.requested.iter().any(is_requested) {
+        let is_recorded =
+            self.durable.current.as_ref().is_none_or(|it| it.after(&change) == Ok(None));
+        let is_requested = |it: &ChangeRequest| matches!(it.change, Change::Settled(_, queued_round, _) if queued_round == round);
+        if !is_recorded && !self.requested.iter().any(is_requested) {
             self.request_change(now, ChangeOptions::default(), change);
         }
     }
 
     /// Returns true if this node is known to hold no data.
     pub(super) fn is_empty_joiner(&self) -> bool {
-        self.holds.is_some_and(|survey| survey.is_empty)
+        self.own_survey.is_some_and(|survey| survey.is_empty)
     }
 
     /// Returns true if this node belongs to no cluster and holds keys that are not in this one.
     pub(super) fn is_joiner_with_foreign_data(&self, topology: &Topology) -> bool {
-        let is_full = self.holds.is_some_and(|survey| !survey.is_empty);
-        is_full && self.durable.current.is_none() && self.is_new_to(topology)
+        let has_data = self.own_survey.is_some_and(|survey| !survey.is_empty);
+        has_data && self.durable.current.is_none() && self.is_new_to(topology)
     }
 
     /// Handles the result of the node's survey of its own data.
     pub(super) fn on_own_survey(&mut self, now: Instant, survey: Survey) {
-        self.holds = Some(survey);
+        self.own_survey = Some(survey);
         self.join_at = self.must_join().then_some(now);
     }
 
@@ -108,14 +109,14 @@ impl Consensus {
         if epoch.0 < self.durable.slot() {
             return;
         }
-        self.note_live(from);
+        self.on_cluster_seen(from);
         self.heard = Some((from, epoch, now + REQUEST_INTERVAL));
         self.outputs.push_back(ConsensusOutput::PeerRequest(from, Request::Fetch(self.stamp)));
     }
 
     /// Records that a cluster with this name exists, which prevents this node from bootstrapping
     /// one.
-    pub(super) fn note_live(&mut self, from: SocketAddr) {
+    pub(super) fn on_cluster_seen(&mut self, from: SocketAddr) {
         if self.listening.take().is_some() {
             self.outputs.push_back(ConsensusOutput::Rejected(from, Refusal::ClusterLives));
         }
@@ -142,7 +143,7 @@ impl Consensus {
             return;
         }
         let is_new = self.durable.current.as_ref().is_none_or(|current| self.is_new_to(current));
-        if is_new && self.holds.is_none() {
+        if is_new && self.own_survey.is_none() {
             // The survey is repeated, in case it was lost.
             self.outputs.push_back(ConsensusOutput::Survey(ReplyTo::OWN_SURVEY));
             self.join_at = Some(now + REQUEST_INTERVAL);
@@ -226,11 +227,11 @@ impl Consensus {
         };
         let would_lose = current.lost_by(&change) > 0;
         // Older nodes cannot decode this refusal.
-        let knows_would_lose = version >= VERSION_LOSS;
+        let supports_would_lose = version >= VERSION_LOSS;
         match current.after(&change) {
             Ok(Some(_)) if would_lose => {
                 let refusal =
-                    if knows_would_lose { Refusal::WouldLose } else { Refusal::TooFewLeft };
+                    if supports_would_lose { Refusal::WouldLose } else { Refusal::TooFewLeft };
                 self.respond(reply_to, Response::Rejected(refusal));
             }
             Ok(None) => {

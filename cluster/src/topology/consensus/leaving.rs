@@ -17,9 +17,9 @@ impl Consensus {
     pub(super) fn leave(&mut self, now: Instant, before: &Topology, after: &Topology) {
         self.has_left = true;
         let remaining = before.voters().filter(|node| after.by_node(*node).is_some());
-        let is_needed = remaining.count() * 2 <= before.voters().count();
+        let must_announce = remaining.count() * 2 <= before.voters().count();
         // No member replies to the owner of a revoked key.
-        if is_needed && !after.revoked.contains(&self.own.member.key) {
+        if must_announce && !after.revoked.contains(&self.own.member.key) {
             self.announce_departure_at = Some(now);
         } else {
             self.outputs.push_back(ConsensusOutput::Left);
@@ -39,11 +39,11 @@ impl Consensus {
     }
 
     /// Handles a topology received in a reply, which proves that the sender has persisted it.
-    pub(super) fn on_stored(&mut self, from: SocketAddr, topology: &Topology) {
-        let is_known = self.announce_departure_at.is_some()
+    pub(super) fn on_persisted_by(&mut self, from: SocketAddr, topology: &Topology) {
+        let is_persisted = self.announce_departure_at.is_some()
             && topology.epoch >= self.stamp.epoch
             && topology.members.iter().any(|member| self.address_of(member) == from);
-        if is_known {
+        if is_persisted {
             self.announce_departure_at = None;
             self.outputs.push_back(ConsensusOutput::Left);
         }

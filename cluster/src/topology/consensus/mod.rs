@@ -197,7 +197,7 @@ pub struct Consensus {
     new_cluster: u64,
     /// Survey of this node's data while it is joining. It stays valid because a joining node
     /// accepts no writes.
-    holds: Option<Survey>,
+    own_survey: Option<Survey>,
     /// The node that reported a newer topology, that epoch, and the time of the next request for
     /// it.
     heard: Option<(SocketAddr, Epoch, Instant)>,
@@ -257,7 +257,7 @@ impl Consensus {
             join_at: None,
             listening: is_listening.then_some((LISTEN_INTERVAL_COUNT, now)),
             new_cluster: cluster,
-            holds: None,
+            own_survey: None,
             heard: None,
             join_count: 0,
             fetch_count: 0,
@@ -395,7 +395,7 @@ impl Consensus {
                 if !is_barrier {
                     return self.promise(reply_to, ballot, 0);
                 }
-                self.freeze_on(now);
+                self.start_freeze(now);
                 self.prepares.insert(reply_to, (base, ballot));
                 self.outputs.push_back(ConsensusOutput::Survey(reply_to));
                 if self.prepares.len() > PREPARE_COUNT_MAX {
@@ -440,18 +440,18 @@ impl Consensus {
 
     fn on_accept(&mut self, now: Instant, reply_to: ReplyTo, ballot: Ballot, change: &Change) {
         let base = self.durable.current.as_ref().expect("the base is the current topology");
-        let can_be = matches!(base.after(change), Ok(Some(_)));
-        let may = if self.is_member(base) {
-            let is_for_it = |freeze: Freeze| freeze.promised == Some(ballot);
-            !change.is_flush() || self.freeze.is_some_and(is_for_it)
+        let applies = matches!(base.after(change), Ok(Some(_)));
+        let may_vote = if self.is_member(base) {
+            let is_promised = |freeze: Freeze| freeze.promised == Some(ballot);
+            !change.is_flush() || self.freeze.is_some_and(is_promised)
         } else {
             self.is_empty_joiner()
         };
-        if !can_be || !may || !self.durable.vote.accept(ballot, change) {
+        if !applies || !may_vote || !self.durable.vote.accept(ballot, change) {
             return self.respond(reply_to, Response::Nack(self.durable.vote.promised));
         }
         if change.is_flush() {
-            self.freeze_on(now);
+            self.start_freeze(now);
         }
         self.persist();
         self.respond(reply_to, Response::Accepted { voter: self.own.member.id, ballot });
@@ -481,7 +481,7 @@ impl Consensus {
     }
 
     /// Starts or extends the write freeze.
-    fn freeze_on(&mut self, now: Instant) {
+    fn start_freeze(&mut self, now: Instant) {
         let promised = self.freeze.and_then(|freeze| freeze.promised);
         self.freeze = Some(Freeze { until: now + FREEZE_TIME, promised });
     }
@@ -508,7 +508,7 @@ impl Consensus {
             response,
             Response::Update(TopologyUpdate::Nothing) | Response::Lagging(Stamp::NONE)
         ) {
-            self.note_live(from);
+            self.on_cluster_seen(from);
         }
         match response {
             Response::Update(TopologyUpdate::Snapshot(topology))
@@ -528,7 +528,7 @@ impl Consensus {
                         .push_back(ConsensusOutput::PeerRequest(from, Request::Fetch(Stamp::NONE)));
                 }
                 if let TopologyUpdate::Snapshot(topology) = &update {
-                    self.on_stored(from, topology);
+                    self.on_persisted_by(from, topology);
                 }
             }
             Response::Lagging(known) => self.on_lagging(from, known),
@@ -538,8 +538,9 @@ impl Consensus {
             }
             Response::Nack(ballot) => {
                 self.ballot_min = self.ballot_min.max(ballot.timestamp);
-                let is_mine = self.proposal.as_ref().is_some_and(|(mine, _)| mine.ballot < ballot);
-                if is_mine {
+                let is_preempted =
+                    self.proposal.as_ref().is_some_and(|(open, _)| open.ballot < ballot);
+                if is_preempted {
                     self.abort_proposal(now, Refusal::Busy);
                     self.back_off(now, ballot);
                 }
@@ -597,7 +598,7 @@ impl Consensus {
         let changes = usize::try_from(known).ok().and_then(|known| changes.get(known..));
         let changes = changes.expect("each change makes an epoch");
         let (topology, stamp, steps) =
-            update::follow(current, self.stamp, changes).ok_or(Stamp::NONE)?;
+            update::apply_changes(current, self.stamp, changes).ok_or(Stamp::NONE)?;
         if stamp != latest {
             return Err(Stamp::NONE);
         }
@@ -616,7 +617,7 @@ impl Consensus {
         stamp: Stamp,
         steps: Option<&[Step]>,
     ) -> bool {
-        self.note_live(topology.members[0].address);
+        self.on_cluster_seen(topology.members[0].address);
         if self.durable.current.is_none() && self.is_new_to(topology) && !self.is_empty_joiner() {
             return false;
         }
@@ -645,30 +646,31 @@ impl Consensus {
         }
         self.join_at = self.must_join().then_some(now + REQUEST_INTERVAL);
         let requested = std::mem::take(&mut self.requested);
-        let has_removed = before.is_some_and(|it| it.cleared() < topology.cleared());
+        let has_flushed = before.is_some_and(|it| it.cleared() < topology.cleared());
         // A stale change request must not readmit a node that has joined and left in the meantime.
         // A node that still wants to join repeats its request.
-        let may_be_over = |change_request: &ChangeRequest| {
+        let is_stale = |change_request: &ChangeRequest| {
             let id = change_request.change.joiner().filter(|_| change_request.tag.is_none());
-            let was_let_in = |steps: &[Step]| steps.iter().any(|(_, change)| change.joiner() == id);
-            id.is_some() && steps.is_none_or(was_let_in)
+            let was_admitted =
+                |steps: &[Step]| steps.iter().any(|(_, change)| change.joiner() == id);
+            id.is_some() && steps.is_none_or(was_admitted)
         };
         for change_request in
-            requested.into_iter().filter(|change_request| !may_be_over(change_request))
+            requested.into_iter().filter(|change_request| !is_stale(change_request))
         {
             // Votes for the change request expired with their epoch. Votes for a flush may have
             // produced this topology, however, in which case data was flushed, but not with the
             // cutoff that this request needs.
             let is_removal = matches!(change_request.change, Change::Clear(..));
-            let has_sent_accept = change_request.has_sent_accept && is_removal && has_removed;
+            let has_sent_accept = change_request.has_sent_accept && is_removal && has_flushed;
             let change_request = ChangeRequest { has_sent_accept, ..change_request };
             match change_request.after(topology) {
                 Ok(Some(_)) => self.requested.push_back(change_request),
-                Ok(None) => self.end_change_request(&change_request, Ok(topology.epoch())),
-                Err(refusal) => self.end_change_request(&change_request, Err(refusal)),
+                Ok(None) => self.finish_request(&change_request, Ok(topology.epoch())),
+                Err(refusal) => self.finish_request(&change_request, Err(refusal)),
             }
         }
-        self.retry_at = (!self.requested.is_empty()).then(|| now + self.pause());
+        self.retry_at = (!self.requested.is_empty()).then(|| now + self.proposal_delay());
         true
     }
 
@@ -682,7 +684,7 @@ impl Consensus {
         if self.freeze.is_some_and(|freeze| freeze.until <= now) {
             if self.has_accepted_flush() {
                 // The proposer did not complete the flush, so this node takes over.
-                self.freeze_on(now);
+                self.start_freeze(now);
                 self.must_freeze = true;
                 self.retry_at.get_or_insert(now);
             } else {

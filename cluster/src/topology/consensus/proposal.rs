@@ -55,7 +55,7 @@ pub(super) struct Proposal {
     /// True while the value is this proposer's own change, not one adopted from a promise.
     pub(super) is_own: bool,
     /// Wall clock at the start of the proposal, as a timestamp.
-    pub(super) begun_at: u64,
+    pub(super) started_at: u64,
     /// Maximum clock offset between two members.
     pub(super) drift_max: Duration,
     /// True if phase 1 ended without all promises, so the flush must cover the clocks of
@@ -86,7 +86,7 @@ impl Proposal {
             change,
             value,
             is_own: true,
-            begun_at: 0,
+            started_at: 0,
             drift_max: Duration::ZERO,
             has_promise_timed_out: false,
             requested_count: 1,
@@ -144,8 +144,8 @@ impl Proposal {
             return ProposalProgress::Pending;
         }
         // A change that does not apply to the base cannot have been accepted.
-        let can_be = |change: &Change| matches!(self.base.after(change), Ok(Some(_)));
-        let accepted = promise.accepted.filter(|(_, change)| can_be(change));
+        let applies = |change: &Change| matches!(self.base.after(change), Ok(Some(_)));
+        let accepted = promise.accepted.filter(|(_, change)| applies(change));
         self.promises.insert(from, Promise { accepted, ..promise });
         let has_promised = |node: &NodeId| self.promises.contains_key(node);
         let all_promised = self.base.members.iter().all(|it| has_promised(&it.node()));
@@ -168,7 +168,7 @@ impl Proposal {
             return ProposalProgress::Pending;
         }
         let after = |time: u64, pause| Timestamp(time).wall() + pause;
-        let ahead = after(self.begun_at, self.drift_max)
+        let ahead = after(self.started_at, self.drift_max)
             .max(after(self.base.cleared_timestamp, PROMISE_TIMEOUT));
         let ahead = Timestamp::from_wall(ahead).0;
         self.has_promise_timed_out = true;
@@ -192,10 +192,10 @@ impl Proposal {
             }
             let found = found.clone();
             self.is_own = false;
-            let can_be = self.set_change(found);
-            assert!(can_be, "a promised change is valid");
+            let applies = self.set_change(found);
+            assert!(applies, "a promised change is valid");
         } else {
-            self.raise_cut();
+            self.raise_cutoff();
         }
         self.is_accepting = true;
         ProposalProgress::Promised
@@ -219,12 +219,12 @@ impl Proposal {
 
     /// Raises the flush cutoff above the clocks of all members that have promised. It then covers
     /// every write that they have accepted, and they accept no more until the decision is known.
-    fn raise_cut(&mut self) {
-        let Change::Clear(cut, node) = self.change else { return };
+    fn raise_cutoff(&mut self) {
+        let Change::Clear(cutoff, node) = self.change else { return };
         let latest = self.promises.values().map(|promise| promise.latest).max().unwrap_or(0);
         if latest < CLEARED_TIMESTAMP_MAX {
-            let can_be = self.set_change(Change::Clear(cut.max(latest + 1), node));
-            assert!(can_be, "a higher cutoff is a valid change");
+            let applies = self.set_change(Change::Clear(cutoff.max(latest + 1), node));
+            assert!(applies, "a higher cutoff is a valid change");
         }
     }
 
@@ -243,13 +243,13 @@ impl Proposal {
     }
 }
 
-fn is_majority(voters: impl Iterator<Item = NodeId>, has: impl Fn(&NodeId) -> bool) -> bool {
-    let (mut count, mut yes) = (0, 0);
+fn is_majority(voters: impl Iterator<Item = NodeId>, has_voted: impl Fn(&NodeId) -> bool) -> bool {
+    let (mut count, mut vote_count) = (0, 0);
     for voter in voters {
         count += 1;
-        yes += usize::from(has(&voter));
+        vote_count += usize::from(has_voted(&voter));
     }
-    yes * 2 > count
+    vote_count * 2 > count
 }
 
 #[cfg(test)]
@@ -323,14 +323,14 @@ mod tests {
     #[test]
     fn exhausted_clock_raises_no_cut() {
         let base = topology(3, 3);
-        for (latest, cut) in
+        for (latest, cutoff) in
             [(CLEARED_TIMESTAMP_MAX - 1, CLEARED_TIMESTAMP_MAX), (CLEARED_TIMESTAMP_MAX, 7)]
         {
             let mut proposal = proposal(&base, &Change::Clear(7, 1));
             for number in 1..=3 {
                 proposal.on_promise(NodeId(number), Promise { latest, ..promised() });
             }
-            assert_eq!((proposal.is_accepting, proposal.value.cleared_timestamp), (true, cut));
+            assert_eq!((proposal.is_accepting, proposal.value.cleared_timestamp), (true, cutoff));
         }
     }
 
@@ -364,21 +364,21 @@ mod tests {
         let base = topology(3, 3);
         let stale = Change::Clear(7, 1);
         let accepted = || Some((Ballot { timestamp: 3, proposer: 1 }, stale.clone()));
-        let begun = || proposal(&base, &Change::Clear(8, 1));
+        let new_proposal = || proposal(&base, &Change::Clear(8, 1));
         let promise = |accepted| Promise { accepted, latest: 100 };
-        let mut proposal = begun();
+        let mut proposal = new_proposal();
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
         assert_eq!(proposal.on_promise(NodeId(3), promise(None)), ProposalProgress::Promised);
         assert!(proposal.is_own && proposal.value.cleared_timestamp == 101);
 
         // The third member may also have accepted the change, in which case it is chosen.
-        let mut proposal = begun();
+        let mut proposal = new_proposal();
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
         assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Promised);
         assert_eq!((proposal.is_own, &proposal.change), (false, &stale));
-        let mut proposal = begun();
+        let mut proposal = new_proposal();
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
         proposal.on_promise(NodeId(3), promise(accepted()));
@@ -425,14 +425,14 @@ mod tests {
         let at = |millis| Timestamp::from_wall(WallTime::from_millis(millis)).0;
         // If the previous cutoff is ahead of the clocks, the unreachable member may have issued
         // versions above it.
-        for (latest, cleared, cut) in [
+        for (latest, cleared, cutoff) in [
             (900, 7, at(10_500) + 1),
             (at(10_600), 7, at(10_600) + 1),
             (900, at(10_400), at(10_400 + 250) + 1),
         ] {
             let base = topology(3, 3).after(&Change::Clear(cleared, 1)).unwrap().unwrap();
             let mut proposal = proposal(&base, &Change::Clear(cleared + 1, 1));
-            (proposal.begun_at, proposal.drift_max) = (at(10_000), Duration::from_millis(500));
+            (proposal.started_at, proposal.drift_max) = (at(10_000), Duration::from_millis(500));
             proposal.on_promise(NodeId(1), Promise { latest: 5, ..promised() });
             assert_eq!(
                 proposal.on_promise_timeout(),
@@ -441,20 +441,20 @@ mod tests {
             );
             proposal.on_promise(NodeId(3), Promise { latest, ..promised() });
             assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Promised);
-            assert_eq!(proposal.value.cleared_timestamp, cut);
+            assert_eq!(proposal.value.cleared_timestamp, cutoff);
         }
     }
 
     #[test]
     fn accepted_change_comes_first() {
         let base = topology(3, 3);
-        let theirs = Change::Clear(5, 2);
+        let other_change = Change::Clear(5, 2);
         let mut proposal = proposal(&base, &Change::Clear(7, 1));
-        let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, theirs.clone()));
+        let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, other_change.clone()));
         proposal.on_promise(NodeId(1), Promise { accepted, latest: 0 });
         proposal.on_promise(NodeId(2), promised());
         assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Promised);
-        assert_eq!(proposal.change, theirs);
+        assert_eq!(proposal.change, other_change);
     }
 
     /// An invalid change is never adopted, even if a promise reports it as accepted.

@@ -34,8 +34,8 @@ impl ChangeRequest {
             _ => self.change.clone(),
         };
         let next = base.after(&change)?;
-        let is_wanted = self.accepts_loss || matches!(change, Change::Revoke(_));
-        if next.is_some() && !is_wanted && base.lost_by(&change) > 0 {
+        let allows_loss = self.accepts_loss || matches!(change, Change::Revoke(_));
+        if next.is_some() && !allows_loss && base.lost_by(&change) > 0 {
             return Err(Refusal::WouldLose);
         }
         Ok(next.map(|next| (change, next)))
@@ -83,7 +83,7 @@ impl Consensus {
             Some(Ok(None)) | Some(Err(_)) => {
                 let change_request = self.requested.pop_front().expect("a change is requested");
                 let result = change_request.after(&base).map(|_| base.epoch());
-                self.end_change_request(&change_request, result);
+                self.finish_request(&change_request, result);
                 self.retry_at = (!self.requested.is_empty()).then_some(now);
                 return;
             }
@@ -93,19 +93,19 @@ impl Consensus {
             None => return,
         };
         let wall = (self.wall.as_millis() << 16).min(Ballot::TIMESTAMP_MAX - 1);
-        let above = self.ballot_min.max(self.durable.vote.promised.timestamp).max(wall);
-        if above >= Ballot::TIMESTAMP_MAX {
+        let ballot_floor = self.ballot_min.max(self.durable.vote.promised.timestamp).max(wall);
+        if ballot_floor >= Ballot::TIMESTAMP_MAX {
             // A node has exhausted the ballot space, so no further value can be chosen.
             for change_request in std::mem::take(&mut self.requested) {
-                self.end_change_request(&change_request, Err(Refusal::NoMajority));
+                self.finish_request(&change_request, Err(Refusal::NoMajority));
             }
             return;
         }
-        self.ballot_min = above + 1;
+        self.ballot_min = ballot_floor + 1;
         let ballot = Ballot { timestamp: self.ballot_min, proposer: self.own.member.id };
         let mut proposal = Proposal::new(base, self.stamp, change, value, ballot);
         proposal.is_own = is_requested;
-        (proposal.begun_at, proposal.drift_max) = (wall, self.own.drift_max);
+        (proposal.started_at, proposal.drift_max) = (wall, self.own.drift_max);
         proposal.requested_count = self.requested.len();
         proposal.is_barrier |= self.must_freeze;
         self.promise_deadline = proposal.awaits_extra_promises().then_some(now + PROMISE_TIMEOUT);
@@ -117,8 +117,8 @@ impl Consensus {
     /// Backs off so that another member's proposal can complete.
     pub(super) fn back_off(&mut self, now: Instant, ballot: Ballot) {
         if ballot.proposer != self.own.member.id {
-            let pause = PROPOSER_BACKOFF + PROPOSER_BACKOFF.mul_f64(self.rng.f64());
-            self.backoff_until = Some(now + pause);
+            let delay = PROPOSER_BACKOFF + PROPOSER_BACKOFF.mul_f64(self.rng.f64());
+            self.backoff_until = Some(now + delay);
         }
     }
 
@@ -126,7 +126,7 @@ impl Consensus {
     fn wait_for_membership(&mut self, now: Instant) {
         while self.requested.front().is_some_and(|it| it.until <= now) {
             let change_request = self.requested.pop_front().expect("a change is requested");
-            self.end_change_request(&change_request, Err(Refusal::NoMajority));
+            self.finish_request(&change_request, Err(Refusal::NoMajority));
         }
         self.retry_at = self.requested.front().map(|it| it.until);
     }
@@ -144,7 +144,7 @@ impl Consensus {
 
     /// Records that accept requests are being sent for the first change request, if it is the
     /// proposed value.
-    fn note_vote(&mut self) {
+    fn record_accept_sent(&mut self) {
         let is_own = self.proposal.as_ref().is_some_and(|(proposal, _)| proposal.is_own);
         if let Some(change_request) = self.requested.front_mut().filter(|_| is_own) {
             change_request.has_sent_accept = true;
@@ -160,9 +160,9 @@ impl Consensus {
             } else {
                 TopologyUpdate::Nothing
             };
-            let ask =
+            let output =
                 ConsensusOutput::PeerRequest(self.address_of(member), proposal.request(update));
-            self.outputs.push_back(ask);
+            self.outputs.push_back(output);
         }
     }
 
@@ -174,9 +174,9 @@ impl Consensus {
             return;
         }
         let update = self.update_since(known);
-        let asks =
+        let is_receiver =
             |it: &Proposal| it.receivers().any(|(member, _)| self.address_of(member) == from);
-        let request = match self.proposal.as_ref().filter(|(proposal, _)| asks(proposal)) {
+        let request = match self.proposal.as_ref().filter(|(proposal, _)| is_receiver(proposal)) {
             Some((proposal, _)) => proposal.request(update),
             None => Request::Learn(update),
         };
@@ -200,7 +200,7 @@ impl Consensus {
         match progress {
             ProposalProgress::Pending => {}
             ProposalProgress::Promised => {
-                self.note_vote();
+                self.record_accept_sent();
                 self.send_to_targets();
             }
             ProposalProgress::MustFreeze => {
@@ -209,9 +209,10 @@ impl Consensus {
             }
             ProposalProgress::Chosen => {
                 let (proposal, _) = self.proposal.take().expect("a proposal is open");
-                let (fulfilled, cut) = (self.take_fulfilled(&proposal), proposal.open_cut());
+                let (fulfilled, cutoff) =
+                    (self.take_fulfilled(&proposal), proposal.pending_cutoff());
                 self.notify_learners(now, proposal);
-                self.fulfil(now, fulfilled, cut);
+                self.complete_requests(now, fulfilled, cutoff);
             }
         }
     }
@@ -224,12 +225,16 @@ impl Consensus {
             return Vec::new();
         }
         let same_count = if proposal.change.is_flush() { proposal.requested_count } else { 1 };
-        let (mut fulfilled, mut left) = (Vec::new(), VecDeque::new());
+        let (mut fulfilled, mut remaining) = (Vec::new(), VecDeque::new());
         for (index, change_request) in std::mem::take(&mut self.requested).into_iter().enumerate() {
             let is_same = index == 0 || (index < same_count && change_request.change.is_flush());
-            if is_same { fulfilled.push(change_request) } else { left.push_back(change_request) }
+            if is_same {
+                fulfilled.push(change_request)
+            } else {
+                remaining.push_back(change_request)
+            }
         }
-        self.requested = left;
+        self.requested = remaining;
         fulfilled
     }
 
@@ -242,7 +247,7 @@ impl Consensus {
         let mut addresses = known.clone();
         addresses.extend(value.members.iter().map(|it| self.address_of(it)));
         addresses.remove(&self.own.member.address);
-        let send_learn = |address| {
+        let learn_request = |address| {
             let update = if known.contains(&address) {
                 TopologyUpdate::Changes { base: before, changes: vec![change.clone()], latest }
             } else {
@@ -251,7 +256,7 @@ impl Consensus {
             ConsensusOutput::PeerRequest(address, Request::Learn(update))
         };
         let mut learn_requests: VecDeque<ConsensusOutput> =
-            addresses.into_iter().map(send_learn).collect();
+            addresses.into_iter().map(learn_request).collect();
         // A sole member treats an unpersisted change as not chosen, so it must persist before it
         // announces.
         if base.members.len() > 1 {
@@ -267,16 +272,16 @@ impl Consensus {
     /// Aborts the current proposal. The change request is retried until it times out.
     pub(super) fn abort_proposal(&mut self, now: Instant, refusal: Refusal) {
         self.proposal = None;
-        let is_late = self.requested.front().is_some_and(|it| it.until <= now);
-        if is_late && let Some(change_request) = self.requested.pop_front() {
-            self.end_change_request(&change_request, Err(refusal));
+        let has_timed_out = self.requested.front().is_some_and(|it| it.until <= now);
+        if has_timed_out && let Some(change_request) = self.requested.pop_front() {
+            self.finish_request(&change_request, Err(refusal));
         }
-        let pause = Duration::from_millis(self.rng.u64(20..200));
+        let delay = Duration::from_millis(self.rng.u64(20..200));
         let has_more = !self.requested.is_empty() || self.has_accepted();
-        self.retry_at = has_more.then_some(now + pause);
+        self.retry_at = has_more.then_some(now + delay);
     }
 
-    pub(super) fn end_change_request(
+    pub(super) fn finish_request(
         &mut self,
         change_request: &ChangeRequest,
         result: Result<Epoch, Refusal>,

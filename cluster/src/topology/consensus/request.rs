@@ -91,7 +91,7 @@ pub enum Response {
     Rejected(Refusal),
 }
 
-macro_rules! bytes_of {
+macro_rules! impl_codec {
     ($($type:ty),*) => {$(
         impl $type {
             /// Serializes the message.
@@ -118,7 +118,7 @@ macro_rules! bytes_of {
     )*};
 }
 
-bytes_of!(Request, Response);
+impl_codec!(Request, Response);
 
 impl Request {
     /// Returns false if the request acts on behalf of a node other than its sender. A node may

@@ -102,7 +102,7 @@ impl History {
 
 /// Applies changes in order. Returns the final topology, its stamp and the steps taken, or `None`
 /// if a change does not apply.
-pub(super) fn follow(
+pub(super) fn apply_changes(
     base: &Topology,
     stamp: Stamp,
     changes: &[Change],
@@ -138,7 +138,7 @@ mod tests {
         let base = topology(2, 3);
         let changes = [Change::Join(member(3)), Change::Clear(7, 1), Change::Replicas(2, 0)];
         let stamp = Stamp::of(&base);
-        let (latest, last, steps) = follow(&base, stamp, &changes).unwrap();
+        let (latest, last, steps) = apply_changes(&base, stamp, &changes).unwrap();
         let second = steps[1].0;
         let mut history = History::default();
         history.extend(steps);
@@ -150,7 +150,7 @@ mod tests {
         };
         assert_eq!((from, to, changes.len()), (second, last, 2));
         let known = base.after(&Change::Join(member(3))).unwrap().unwrap();
-        let (reached, reached_stamp, _) = follow(&known, second, &changes).unwrap();
+        let (reached, reached_stamp, _) = apply_changes(&known, second, &changes).unwrap();
         assert_eq!((reached, reached_stamp), (latest, last));
         for number in 0..1_000 {
             history.extend(vec![(Stamp { epoch: number, hash: 0 }, Change::Nothing)]);
@@ -166,10 +166,10 @@ mod tests {
                 (Stamp { epoch: 3, hash: 1 }, Stamp { epoch: 3 + epochs, hash: 2 });
             TopologyUpdate::Changes { base, changes, latest }.is_valid()
         };
-        let most = CHANGE_COUNT_MAX;
+        let count_max = CHANGE_COUNT_MAX;
         assert!(received(2, vec![Change::Nothing, Change::Clear(7, 1)]));
-        assert!(received(most as u64, vec![Change::Nothing; most]));
-        assert!(!received(most as u64 + 1, vec![Change::Nothing; most + 1]));
+        assert!(received(count_max as u64, vec![Change::Nothing; count_max]));
+        assert!(!received(count_max as u64 + 1, vec![Change::Nothing; count_max + 1]));
         assert!(!received(0, Vec::new()));
         assert!(!received(1, vec![Change::Nothing; 2]));
         assert!(!received(

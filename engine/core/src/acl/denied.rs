@@ -47,11 +47,11 @@ pub struct Denied {
 impl Denied {
     /// Creates a denial that records at most [`OBJECT_BYTES_MAX`] bytes of the command name or key.
     pub fn new(reason: Reason, object: &[u8]) -> Self {
-        let mut shown = text(&object[..object.len().min(OBJECT_BYTES_MAX)]);
+        let mut truncated = text(&object[..object.len().min(OBJECT_BYTES_MAX)]);
         if object.len() > OBJECT_BYTES_MAX {
-            shown.push_str("...");
+            truncated.push_str("...");
         }
-        Self { reason, object: shown }
+        Self { reason, object: truncated }
     }
 
     /// Creates the denial for an unknown user name or a wrong password.

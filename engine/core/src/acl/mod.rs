@@ -42,11 +42,11 @@ pub fn password_digest(password: &[u8]) -> PasswordDigest {
 }
 
 /// Compares in constant time, so that timing does not reveal the position of the first difference.
-fn is_same(a: &PasswordDigest, b: &PasswordDigest) -> bool {
+fn constant_time_eq(a: &PasswordDigest, b: &PasswordDigest) -> bool {
     a.iter().zip(b).fold(0, |found, (a, b)| found | (a ^ b)) == 0
 }
 
-fn hexadecimal(digest: &PasswordDigest) -> String {
+fn to_hex(digest: &PasswordDigest) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
@@ -58,8 +58,8 @@ impl Default for User {
 }
 
 impl PermissionCheck for User {
-    fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<String> {
-        self.check(command, words).err().map(|denied| denied.sentence(self))
+    fn refusal(&self, command: &Command, args: &[&[u8]]) -> Option<String> {
+        self.check(command, args).err().map(|denied| denied.sentence(self))
     }
 }
 
@@ -101,7 +101,8 @@ impl User {
     /// Returns true if a login with `password` succeeds. The comparison takes constant time.
     pub fn accepts(&self, password: &[u8]) -> bool {
         let digest = password_digest(password);
-        let found = self.passwords.iter().fold(false, |found, it| found | is_same(it, &digest));
+        let found =
+            self.passwords.iter().fold(false, |found, it| found | constant_time_eq(it, &digest));
         self.is_on && (self.needs_no_password || found)
     }
 
@@ -123,13 +124,13 @@ impl User {
     }
 
     /// Checks that the user may send a request.
-    pub fn check(&self, command: &Command, words: &[&[u8]]) -> Result<(), Denied> {
-        let Err(mut denied) = self.root.check(command, words) else { return Ok(()) };
+    pub fn check(&self, command: &Command, args: &[&[u8]]) -> Result<(), Denied> {
+        let Err(mut denied) = self.root.check(command, args) else { return Ok(()) };
         for selector in &self.selectors {
-            match selector.check(command, words) {
+            match selector.check(command, args) {
                 Ok(()) => return Ok(()),
                 // Report the closest match: a selector that allows the command itself.
-                Err(its) if its.reason != Reason::Command => denied = its,
+                Err(denial) if denial.reason != Reason::Command => denied = denial,
                 Err(_) => {}
             }
         }
@@ -161,18 +162,18 @@ impl User {
 
     /// Returns the user's rules in `ACL SETUSER` syntax.
     pub fn describe(&self) -> String {
-        let mut words = vec![if self.is_on { "on" } else { "off" }.to_owned()];
+        let mut args = vec![if self.is_on { "on" } else { "off" }.to_owned()];
         if self.needs_no_password {
-            words.push("nopass".to_owned());
+            args.push("nopass".to_owned());
         }
-        words.extend(self.passwords.iter().map(|it| format!("#{}", hexadecimal(it))));
-        words.push(self.permissions());
-        words.join(" ")
+        args.extend(self.passwords.iter().map(|it| format!("#{}", to_hex(it))));
+        args.push(self.permissions());
+        args.join(" ")
     }
 
     /// Returns the password digests in hexadecimal.
     pub fn password_digests(&self) -> Vec<String> {
-        self.passwords.iter().map(hexadecimal).collect()
+        self.passwords.iter().map(to_hex).collect()
     }
 }
 
@@ -185,10 +186,10 @@ mod tests {
         User::with_permissions("it", rules).unwrap()
     }
 
-    fn may(user: &User, request: &str) -> bool {
-        let words: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
-        let command = command_of(words[0], || words.get(1).copied()).unwrap();
-        user.check(command, &words).is_ok()
+    fn is_allowed(user: &User, request: &str) -> bool {
+        let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
+        let command = command_of(args[0], || args.get(1).copied()).unwrap();
+        user.check(command, &args).is_ok()
     }
 
     #[test]
@@ -204,14 +205,14 @@ mod tests {
             ("PING", true),
             ("CONFIG GET x", false),
         ] {
-            assert_eq!(may(&reader, request), expected, "{request}");
+            assert_eq!(is_allowed(&reader, request), expected, "{request}");
         }
         let writer = user("on ~cached:* %R~shared:* %W~log +@all -@admin -config|get +debug");
-        assert!(may(&writer, "SET cached:1 v") && !may(&writer, "SET shared:1 v"));
-        assert!(may(&writer, "APPEND log v") && !may(&writer, "GET log"));
-        assert!(!may(&writer, "CONFIG GET x") && !may(&writer, "SHUTDOWN"));
-        assert!(may(&writer, "EVAL x 1 cached:1") && !may(&writer, "EVAL x 1 other"));
-        assert!(!may(&reader, "EVAL x 1 cached:1"));
+        assert!(is_allowed(&writer, "SET cached:1 v") && !is_allowed(&writer, "SET shared:1 v"));
+        assert!(is_allowed(&writer, "APPEND log v") && !is_allowed(&writer, "GET log"));
+        assert!(!is_allowed(&writer, "CONFIG GET x") && !is_allowed(&writer, "SHUTDOWN"));
+        assert!(is_allowed(&writer, "EVAL x 1 cached:1") && !is_allowed(&writer, "EVAL x 1 other"));
+        assert!(!is_allowed(&reader, "EVAL x 1 cached:1"));
     }
 
     #[test]
@@ -225,7 +226,7 @@ mod tests {
             ("SET a v", false),
             ("MGET a b", false),
         ] {
-            assert_eq!(may(&user, request), expected, "{request}");
+            assert_eq!(is_allowed(&user, request), expected, "{request}");
         }
     }
 
@@ -255,12 +256,16 @@ mod tests {
             for request in
                 ["GET a1", "APPEND a1 x", "CONFIG GET x", "FLUSHALL", "SET b1 x", "GET x"]
             {
-                assert_eq!(may(&first, request), may(&second, request), "{rules}: {request}");
+                assert_eq!(
+                    is_allowed(&first, request),
+                    is_allowed(&second, request),
+                    "{rules}: {request}"
+                );
             }
         }
         assert!(user("on nopass ~* +@all").is_free() && !user("on nopass ~* +@all -get").is_free());
-        for wrong in ["+nosuch", "+@nosuch", "~", "#abc", "%X~a", "<none", "!00", "what"] {
-            assert!(User::new("it").apply(wrong).is_err(), "{wrong}");
+        for invalid in ["+nosuch", "+@nosuch", "~", "#abc", "%X~a", "<none", "!00", "what"] {
+            assert!(User::new("it").apply(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -81,11 +81,11 @@ impl Permissions {
             return Ok(());
         }
         // Database 0 is the only database.
-        let named = names_of(if name == "select|0" { "select" } else { &name });
-        if named.is_empty() && !is_foreign(&name) {
+        let selected = names_of(if name == "select|0" { "select" } else { &name });
+        if selected.is_empty() && !is_foreign(&name) {
             return Err("Unknown command or category name in ACL".to_owned());
         }
-        for command in named {
+        for command in selected {
             self.allowed[place_of(command)] = is_allowed;
         }
         // Replaces earlier rules for the same name.
@@ -103,12 +103,12 @@ impl fmt::Display for Permissions {
 
 /// Returns the commands that `name` denotes: a command and its subcommands, or a category.
 pub fn names_of(name: &str) -> Vec<&'static Command> {
-    let inner = format!("{name}|");
-    let is_meant = |command: &&Command| match name.strip_prefix('@') {
+    let subcommand_prefix = format!("{name}|");
+    let is_selected = |command: &&Command| match name.strip_prefix('@') {
         Some(_) => categories(command).contains(&name),
-        None => command.name == name || command.name.starts_with(&inner),
+        None => command.name == name || command.name.starts_with(&subcommand_prefix),
     };
-    all().iter().filter(is_meant).collect()
+    all().iter().filter(is_selected).collect()
 }
 
 /// Returns the ACL categories of a command: those of Redis, plus `@server` and `@cluster`, which
@@ -121,8 +121,8 @@ pub fn categories(command: &Command) -> Vec<&'static str> {
     if matches!(command.run, Run::Container) {
         return vec![speed];
     }
-    let outer = command.name.split('|').next().unwrap_or_default();
-    let mut categories = vec![match (command.group, outer) {
+    let container = command.name.split('|').next().unwrap_or_default();
+    let mut categories = vec![match (command.group, container) {
         (_, "command" | "wait" | "waitaof" | "asking" | "readonly" | "readwrite") => "@connection",
         (_, "flushall" | "flushdb" | "dbsize") | ("generic", _) => "@keyspace",
         ("string", _) => "@string",
@@ -135,11 +135,11 @@ pub fn categories(command: &Command) -> Vec<&'static str> {
         ("cluster", _) => "@cluster",
         _ => "@server",
     }];
-    let is_admin = command.has(Flag::Admin) || outer == "lastsave";
+    let is_admin = command.has(Flag::Admin) || container == "lastsave";
     categories.extend(is_admin.then_some("@admin"));
-    let is_dangerous = ["flushall", "flushdb", "keys", "info", "restore"].contains(&outer);
+    let is_dangerous = ["flushall", "flushdb", "keys", "info", "restore"].contains(&container);
     categories.extend((is_admin || is_dangerous).then_some("@dangerous"));
-    categories.extend(["wait", "waitaof"].contains(&outer).then_some("@blocking"));
+    categories.extend(["wait", "waitaof"].contains(&container).then_some("@blocking"));
     // Whether a script reads or writes depends on the commands that it calls.
     if !command.is_script() {
         categories.extend(command.has(Flag::Write).then_some("@write"));
@@ -155,30 +155,30 @@ pub fn has_blanks(text: &str) -> bool {
 }
 
 /// Parses a SHA-256 digest from 64 lowercase hexadecimal digits.
-fn digest_of(text: &str) -> Result<[u8; 32], String> {
+fn parse_digest(text: &str) -> Result<[u8; 32], String> {
     let mut digest = [0; 32];
-    let wrong = || {
+    let invalid = || {
         "The provided password hash must be exactly 64 characters and contain only lowercase hexadecimal characters".to_owned()
     };
     if text.len() != 64
         || !text.bytes().all(|it| it.is_ascii_digit() || (b'a'..=b'f').contains(&it))
     {
-        return Err(wrong());
+        return Err(invalid());
     }
     for (byte, at) in digest.iter_mut().zip((0..64).step_by(2)) {
-        *byte = u8::from_str_radix(&text[at..at + 2], 16).map_err(|_| wrong())?;
+        *byte = u8::from_str_radix(&text[at..at + 2], 16).map_err(|_| invalid())?;
     }
     Ok(digest)
 }
 
-fn syntax() -> String {
+fn syntax_error() -> String {
     "Syntax error".to_owned()
 }
 
 /// Splits a rule into its first character and the remainder.
-fn split_sign(rule: &str) -> Result<(char, &str), String> {
-    let mut signs = rule.chars();
-    Ok((signs.next().ok_or_else(syntax)?, signs.as_str()))
+fn split_prefix(rule: &str) -> Result<(char, &str), String> {
+    let mut characters = rule.chars();
+    Ok((characters.next().ok_or_else(syntax_error)?, characters.as_str()))
 }
 
 /// Joins the words of each selector into one rule.
@@ -266,28 +266,28 @@ impl Selector {
             "resetchannels" => self.channels.clear(),
             // Database 0 is the only database.
             "alldbs" => {}
-            _ => return self.apply_sign(rule),
+            _ => return self.apply_prefixed(rule),
         }
         Ok(())
     }
 
     /// Applies a command, key or channel rule, which starts with `+`, `-`, `~`, `%` or `&`.
-    fn apply_sign(&mut self, rule: &str) -> Result<(), String> {
-        let (sign, rest) = split_sign(rule)?;
+    fn apply_prefixed(&mut self, rule: &str) -> Result<(), String> {
+        let (prefix, rest) = split_prefix(rule)?;
         // Patterns are written to the ACL file unquoted.
-        if matches!(sign, '&' | '~' | '%') && has_blanks(rest) {
-            return Err(syntax());
+        if matches!(prefix, '&' | '~' | '%') && has_blanks(rest) {
+            return Err(syntax_error());
         }
-        match sign {
-            '+' | '-' => return self.permissions.apply(sign == '+', rest),
+        match prefix {
+            '+' | '-' => return self.permissions.apply(prefix == '+', rest),
             '&' if self.has_all_channels() => {
                 return Err("Adding a pattern after the * pattern (or the 'allchannels' flag) is not valid and does not \
                     have any effect. Try 'resetchannels' to start with an empty list of channels".to_owned());
             }
-            '&' if self.channels.iter().any(|known| known == rest) => {}
+            '&' if self.channels.iter().any(|existing| existing == rest) => {}
             '&' => self.channels.push(rest.to_owned()),
             '~' | '%' => {
-                let (access, pattern) = rule.split_once('~').ok_or_else(syntax)?;
+                let (access, pattern) = rule.split_once('~').ok_or_else(syntax_error)?;
                 let access = access.to_ascii_uppercase();
                 let (reads, writes) = (
                     !access.contains('W') || access.contains('R'),
@@ -295,14 +295,14 @@ impl Selector {
                 );
                 if !["", "%R", "%W", "%RW", "%WR"].contains(&access.as_str()) || pattern.is_empty()
                 {
-                    return Err(syntax());
+                    return Err(syntax_error());
                 }
                 let rule = KeyRule { pattern: pattern.to_owned(), reads, writes };
                 if !self.keys.contains(&rule) {
                     self.keys.push(rule);
                 }
             }
-            _ => return Err(syntax()),
+            _ => return Err(syntax_error()),
         }
         Ok(())
     }
@@ -326,13 +326,13 @@ impl User {
     ///
     /// Returns the reason if the rule is invalid.
     pub fn apply(&mut self, rule: &str) -> Result<(), String> {
-        self.apply_word(rule)?;
+        self.apply_keyword(rule)?;
         self.is_free = self.root.permissions.is_all() && self.root.keys.iter().any(KeyRule::is_all);
         Ok(())
     }
 
     /// Applies a keyword rule, such as `on` or `reset`.
-    fn apply_word(&mut self, rule: &str) -> Result<(), String> {
+    fn apply_keyword(&mut self, rule: &str) -> Result<(), String> {
         match rule.to_ascii_lowercase().as_str() {
             "on" => self.is_on = true,
             "off" => self.is_on = false,
@@ -347,29 +347,35 @@ impl User {
             "clearselectors" => self.selectors.clear(),
             "sanitize-payload" | "skip-sanitize-payload" => {}
             "reset" => *self = Self::new(&self.name),
-            _ => return self.apply_sign(rule),
+            _ => return self.apply_prefixed(rule),
         }
         Ok(())
     }
 
     /// Applies a rule that starts with a symbol, such as `>` or `(`.
-    fn apply_sign(&mut self, rule: &str) -> Result<(), String> {
-        let (sign, rest) = split_sign(rule)?;
-        match sign {
+    fn apply_prefixed(&mut self, rule: &str) -> Result<(), String> {
+        let (prefix, rest) = split_prefix(rule)?;
+        match prefix {
             '>' | '#' => {
-                let password =
-                    if sign == '>' { password_digest(rest.as_bytes()) } else { digest_of(rest)? };
+                let password = if prefix == '>' {
+                    password_digest(rest.as_bytes())
+                } else {
+                    parse_digest(rest)?
+                };
                 self.needs_no_password = false;
                 if !self.passwords.contains(&password) {
                     self.passwords.push(password);
                 }
             }
             '<' | '!' => {
-                let password =
-                    if sign == '<' { password_digest(rest.as_bytes()) } else { digest_of(rest)? };
-                let before = self.passwords.len();
+                let password = if prefix == '<' {
+                    password_digest(rest.as_bytes())
+                } else {
+                    parse_digest(rest)?
+                };
+                let previous_len = self.passwords.len();
                 self.passwords.retain(|it| *it != password);
-                if self.passwords.len() == before {
+                if self.passwords.len() == previous_len {
                     return Err(
                         "The password you are trying to remove from the user does not exist"
                             .to_owned(),
@@ -378,10 +384,12 @@ impl User {
             }
             '(' => {
                 let mut selector = Selector::none();
-                for rule in rest.strip_suffix(')').ok_or_else(syntax)?.split_ascii_whitespace() {
+                for rule in
+                    rest.strip_suffix(')').ok_or_else(syntax_error)?.split_ascii_whitespace()
+                {
                     // In the ACL file, this parenthesis would close the selector.
                     if rule.ends_with(')') {
-                        return Err(syntax());
+                        return Err(syntax_error());
                     }
                     selector.apply(rule)?;
                 }

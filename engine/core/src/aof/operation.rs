@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use gridkv_cluster::WallTime;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::canonical::{Words, canonicalize};
+use super::canonical::{Args, canonicalize};
 use crate::commands::absent::{family_of, is_of_bundled_module};
 use crate::commands::table::command_of;
 use crate::commands::{Command, Flag, integer, is_word, text};
@@ -49,54 +49,57 @@ pub(super) struct Transfer {
     pub(super) replaces_target: bool,
 }
 
-fn number<T: TryFrom<i64>>(word: &[u8]) -> Option<T> {
-    integer(word).ok()?.try_into().ok()
+fn parse_number<T: TryFrom<i64>>(arg: &[u8]) -> Option<T> {
+    integer(arg).ok()?.try_into().ok()
 }
 
 impl Operation {
     /// Classifies a canonical command.
-    pub(super) fn of(words: &Words) -> Self {
-        let Some(name) = words.first() else { return Self::None };
-        let known = Self::of_keyspace(words)
-            .or_else(|| Self::of_table(words))
-            .or_else(|| Self::of_other_type(&text(name), words));
-        known.unwrap_or_else(|| Self::Opaque {
-            keys: (1..words.len()).take(1).collect(),
-            possible_keys: (2..words.len()).collect(),
+    pub(super) fn of(args: &Args) -> Self {
+        let Some(name) = args.first() else { return Self::None };
+        let classified = Self::classify_keyspace(args)
+            .or_else(|| Self::classify_supported(args))
+            .or_else(|| Self::classify_other_type(&text(name), args));
+        classified.unwrap_or_else(|| Self::Opaque {
+            keys: (1..args.len()).take(1).collect(),
+            possible_keys: (2..args.len()).collect(),
         })
     }
 
     /// Classifies the commands that affect entire databases, move keys or manage functions.
-    fn of_keyspace(words: &Words) -> Option<Self> {
+    fn classify_keyspace(args: &Args) -> Option<Self> {
         let rename =
             Transfer { target: 2, database: None, keeps_source: false, replaces_target: false };
-        Some(match (&words[0][..], &words[1..]) {
+        Some(match (&args[0][..], &args[1..]) {
             // Later commands must not be attributed to the previous database.
-            (b"select", [database]) => Self::Select(number(database).unwrap_or(u64::MAX)),
+            (b"select", [database]) => Self::Select(parse_number(database).unwrap_or(u64::MAX)),
             (b"flushall", _) => Self::FlushAll,
             (b"flushdb", _) => Self::FlushDatabase,
-            (b"swapdb", [one, other]) => Self::SwapDatabases(number(one)?, number(other)?),
+            (b"swapdb", [one, other]) => {
+                Self::SwapDatabases(parse_number(one)?, parse_number(other)?)
+            }
             (b"cluster", [action, slot, ..]) if is_word(action, "FLUSHSLOT") => {
-                Self::FlushSlots(vec![number(slot)?..=number(slot)?])
+                Self::FlushSlots(vec![parse_number(slot)?..=parse_number(slot)?])
             }
             (b"trimslots", [_, _, bounds @ ..]) => {
-                let range = |[first, last]: &[Vec<u8>; 2]| Some(number(first)?..=number(last)?);
+                let range =
+                    |[first, last]: &[Vec<u8>; 2]| Some(parse_number(first)?..=parse_number(last)?);
                 Self::FlushSlots(bounds.as_chunks().0.iter().map(range).collect::<Option<_>>()?)
             }
             (b"rename", [_, _]) => Self::Transfer(Transfer { replaces_target: true, ..rename }),
             (b"renamenx", [_, _]) => Self::Transfer(rename),
             (b"move", [_, database, options @ ..]) => Self::Transfer(Transfer {
                 target: 1,
-                database: Some(number(database)?),
-                replaces_target: options.iter().any(|word| is_word(word, "REPLACE")),
+                database: Some(parse_number(database)?),
+                replaces_target: options.iter().any(|arg| is_word(arg, "REPLACE")),
                 ..rename
             }),
             (b"copy", [_, _, options @ ..]) => {
                 let database = options.windows(2).rfind(|pair| is_word(&pair[0], "DB"));
                 Self::Transfer(Transfer {
-                    database: database.and_then(|pair| number(&pair[1])),
+                    database: database.and_then(|pair| parse_number(&pair[1])),
                     keeps_source: true,
-                    replaces_target: options.iter().any(|word| is_word(word, "REPLACE")),
+                    replaces_target: options.iter().any(|arg| is_word(arg, "REPLACE")),
                     ..rename
                 })
             }
@@ -107,28 +110,28 @@ impl Operation {
     }
 
     /// Classifies a command of the command table.
-    fn of_table(words: &Words) -> Option<Self> {
-        let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-        let command = command_of(words[0], || words.get(1).copied());
+    fn classify_supported(args: &Args) -> Option<Self> {
+        let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+        let command = command_of(args[0], || args.get(1).copied());
         let command = command.filter(|command| !command.has(Flag::Internal))?;
         if !command.has(Flag::Write) {
             return Some(Self::None);
         }
-        let mut keys = command.name_and_key_places(&words);
+        let mut keys = command.name_and_key_positions(&args);
         keys.retain(|at| *at >= command.keys.first);
         if command.is_script() {
             return Some(Self::Opaque { keys, possible_keys: Vec::new() });
         }
-        let is_executable = command.runs_in_transaction() && command.takes(words.len());
+        let is_executable = command.runs_in_transaction() && command.takes(args.len());
         (is_executable && !keys.is_empty()).then_some(Self::Execute(command, keys))
     }
 
     /// Classifies a command on a data type that GridKV does not store.
-    fn of_other_type(name: &str, words: &Words) -> Option<Self> {
+    fn classify_other_type(name: &str, args: &Args) -> Option<Self> {
         let kind = match family_of(name) {
             Some("HyperLogLogs") => {
                 let key = if name == "pfdebug" { 2 } else { 1 };
-                return (key < words.len()).then_some(Self::WriteHyperLogLog(key));
+                return (key < args.len()).then_some(Self::WriteHyperLogLog(key));
             }
             Some("geospatial indexes") => "sorted set",
             Some(family) => family.trim_end_matches('s'),
@@ -139,16 +142,16 @@ impl Operation {
         let mut keys = match name {
             "lmove" | "blmove" | "rpoplpush" | "brpoplpush" | "smove" => vec![1, 2],
             "xgroup" => vec![2],
-            "sort" => store_target(words, 2),
-            "georadius" => store_target(words, 6),
-            "georadiusbymember" => store_target(words, 5),
-            "json.mset" | "ts.madd" => (1..words.len()).step_by(3).collect(),
+            "sort" => store_target(args, 2),
+            "georadius" => store_target(args, 6),
+            "georadiusbymember" => store_target(args, 5),
+            "json.mset" | "ts.madd" => (1..args.len()).step_by(3).collect(),
             // These commands create no key, and their first argument is not a key.
             "lmpop" | "blmpop" | "zmpop" | "bzmpop" | "xreadgroup" => Vec::new(),
             _ if name.starts_with("ft.") => Vec::new(),
             _ => vec![1],
         };
-        keys.retain(|at| *at < words.len());
+        keys.retain(|at| *at < args.len());
         Some(Self::WriteOtherType(kind, keys))
     }
 
@@ -164,22 +167,22 @@ impl Operation {
 }
 
 /// Returns the position of the key after the last `STORE` option, searching from position `at`.
-fn store_target(words: &Words, mut at: usize) -> Vec<usize> {
+fn store_target(args: &Args, mut at: usize) -> Vec<usize> {
     let mut target = Vec::new();
-    while let Some(word) = words.get(at) {
-        let stores = is_word(word, "STORE") || is_word(word, "STOREDIST");
+    while let Some(arg) = args.get(at) {
+        let stores = is_word(arg, "STORE") || is_word(arg, "STOREDIST");
         if stores {
             target = vec![at + 1];
         }
-        at += 1 + usize::from(stores || is_word(word, "BY") || is_word(word, "GET"));
+        at += 1 + usize::from(stores || is_word(arg, "BY") || is_word(arg, "GET"));
     }
     target
 }
 
 /// Returns the type in the payload of a failed `RESTORE`, if it failed because GridKV does not
 /// store that type.
-pub(super) fn restored_type(words: &Words, value_bytes_max: usize) -> Option<&'static str> {
-    match (&words[0][..], words.get(3)) {
+pub(super) fn restored_type(args: &Args, value_bytes_max: usize) -> Option<&'static str> {
+    match (&args[0][..], args.get(3)) {
         (b"restore", Some(payload)) => match restore(payload, value_bytes_max) {
             Err(NotRestored::Other(kind)) => Some(kind),
             _ => None,
@@ -197,10 +200,10 @@ pub struct TouchedKeys(BTreeSet<u64>);
 
 impl TouchedKeys {
     /// Adds the keys of a logged command.
-    pub fn add(&mut self, mut words: Vec<Vec<u8>>) {
-        canonicalize(&mut words, WallTime::EPOCH);
-        let positions = Operation::of(&words).key_positions();
-        self.0.extend(positions.into_iter().map(|at| xxh3_64(&words[at])));
+    pub fn add(&mut self, mut args: Vec<Vec<u8>>) {
+        canonicalize(&mut args, WallTime::EPOCH);
+        let positions = Operation::of(&args).key_positions();
+        self.0.extend(positions.into_iter().map(|at| xxh3_64(&args[at])));
     }
 
     /// Returns true if a command may refer to `key`. `O(log n)`.

@@ -13,7 +13,7 @@ use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::{Slot, TokenKey, ValueType, WallTime};
 use gridkv_storage::{Durability, Storage};
 
-use super::canonical::{Words, canonicalize, keeps_expiry, remove_conditions};
+use super::canonical::{Args, canonicalize, keeps_expiry, remove_conditions};
 use super::operation::{Operation, Transfer, restored_type};
 use crate::account::WorkBudget;
 use crate::clock::ManualClock;
@@ -181,9 +181,9 @@ impl Replay {
     /// # Errors
     ///
     /// [`OutOfMemory`]. If a command fails for another reason, its keys are marked as skipped.
-    pub fn apply(&mut self, mut words: Vec<Vec<u8>>) -> Result {
-        canonicalize(&mut words, self.now);
-        match Operation::of(&words) {
+    pub fn apply(&mut self, mut args: Vec<Vec<u8>>) -> Result {
+        canonicalize(&mut args, self.now);
+        match Operation::of(&args) {
             Operation::None => {}
             Operation::Select(database) => self.selected = database,
             Operation::FlushAll => {
@@ -202,30 +202,30 @@ impl Replay {
                 let first = std::mem::take(self.database(one));
                 *self.database(one) = std::mem::replace(self.database(other), first);
             }
-            Operation::Transfer(transfer) => self.transfer(&transfer, &words)?,
+            Operation::Transfer(transfer) => self.transfer(&transfer, &args)?,
             // Run each key separately, so that an oversized value does not affect the other keys.
             Operation::Execute(command, keys) if matches!(command.run, Run::Each(_)) => {
                 for at in keys {
-                    let part = words[at..].iter().take(command.keys.step);
-                    self.execute(command, words[..1].iter().chain(part).cloned().collect(), &[1])?;
+                    let part = args[at..].iter().take(command.keys.step);
+                    self.execute(command, args[..1].iter().chain(part).cloned().collect(), &[1])?;
                 }
             }
-            Operation::Execute(command, keys) => self.execute(command, words, &keys)?,
+            Operation::Execute(command, keys) => self.execute(command, args, &keys)?,
             Operation::WriteOtherType(kind, keys) => {
-                keys.iter().for_each(|at| self.skip_modified(&words[*at], Reason::OtherType(kind)));
+                keys.iter().for_each(|at| self.skip_modified(&args[*at], Reason::OtherType(kind)));
             }
             Operation::WriteHyperLogLog(key) => {
                 let reason = Reason::Inexact("changed by a HyperLogLog command".to_owned());
-                self.skip_modified(&words[key], reason);
+                self.skip_modified(&args[key], reason);
             }
             Operation::Opaque { mut keys, possible_keys } => {
-                let name = text(&words[0][..words[0].len().min(64)]).to_uppercase();
-                keys.extend(possible_keys.iter().filter(|at| self.state(&words[**at]).is_some()));
+                let name = text(&args[0][..args[0].len().min(64)]).to_uppercase();
+                keys.extend(possible_keys.iter().filter(|at| self.state(&args[**at]).is_some()));
                 let reason = format!("may be changed by {name}, which cannot be replayed");
-                keys.iter().for_each(|at| self.skip_inexact(&words[*at], &reason));
+                keys.iter().for_each(|at| self.skip_inexact(&args[*at], &reason));
                 *self.opaque_commands.entry(name).or_default() += 1;
             }
-            Operation::Function => self.track_libraries(&words[1..]),
+            Operation::Function => self.track_libraries(&args[1..]),
         }
         Ok(())
     }
@@ -267,8 +267,11 @@ impl Replay {
 
     fn flush_slots(&mut self, slots: RangeInclusive<u16>) {
         let (first, last) = slots.into_inner();
-        let Some(marks) = self.is_slot_flushed.get_mut(first.into()..=last.into()) else { return };
-        marks.fill(true);
+        let Some(is_flushed_flags) = self.is_slot_flushed.get_mut(first.into()..=last.into())
+        else {
+            return;
+        };
+        is_flushed_flags.fill(true);
         let (range, mut flushed) = ((first, Vec::new())..(last + 1, Vec::new()), Vec::new());
         for database in self.databases.values_mut() {
             flushed.extend(database.keys.extract_if(range.clone(), |_, _| true));
@@ -317,8 +320,8 @@ impl Replay {
         self.put(self.selected, key, State::Skipped(reason, expiry));
     }
 
-    fn transfer(&mut self, transfer: &Transfer, words: &Words) -> Result {
-        let (source, target) = (&words[1], &words[transfer.target]);
+    fn transfer(&mut self, transfer: &Transfer, args: &Args) -> Result {
+        let (source, target) = (&args[1], &args[transfer.target]);
         let database = transfer.database.unwrap_or(self.selected);
         let existing = self.database(database).keys.get(&slot_key(target));
         if matches!(existing, Some(State::Exact(_))) && !transfer.replaces_target {
@@ -346,23 +349,24 @@ impl Replay {
     fn execute(
         &mut self,
         command: &'static Command,
-        mut words: Words,
+        mut args: Args,
         positions: &[usize],
     ) -> Result {
-        let keys: Vec<Vec<u8>> = positions.iter().map(|at| words[*at].clone()).collect();
+        let keys: Vec<Vec<u8>> = positions.iter().map(|at| args[*at].clone()).collect();
         if keys.iter().any(|key| matches!(self.state(key), Some(State::Skipped(..)))) {
-            remove_conditions(&mut words);
-            if !self.resolve_skipped(command, &words) {
+            remove_conditions(&mut args);
+            if !self.resolve_skipped(command, &args) {
                 return Ok(());
             }
         }
         // A key that stays skipped gets a temporary identifier.
         let mut ids: BTreeMap<&[u8], ValueId> = BTreeMap::new();
         for key in &keys {
-            let known = if let Some(State::Exact(id)) = self.state(key) { Some(*id) } else { None };
-            ids.entry(key).or_insert_with(|| known.unwrap_or_else(|| self.new_id()));
+            let existing_id =
+                if let Some(State::Exact(id)) = self.state(key) { Some(*id) } else { None };
+            ids.entry(key).or_insert_with(|| existing_id.unwrap_or_else(|| self.new_id()));
         }
-        let mut request: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+        let mut request: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         positions.iter().zip(&keys).for_each(|(at, key)| request[*at] = &ids[&key[..]]);
         let (mut scope, mut reply) = (TransactionScope::shard(&mut self.shard), Vec::new());
         run_request(command, &request, &mut scope, Protocol::Resp2, &mut reply)
@@ -378,7 +382,7 @@ impl Replay {
         }
         match reply.strip_prefix(b"-") {
             Some(error) if error.starts_with(b"OOM ") => return Err(OutOfMemory),
-            Some(error) => self.skip_failed(command, &words, &text(error.trim_ascii_end())),
+            Some(error) => self.skip_failed(command, &args, &text(error.trim_ascii_end())),
             None => {}
         }
         Ok(())
@@ -386,14 +390,14 @@ impl Replay {
 
     /// Updates the skipped keys of a command: those that it replaces, deletes or proves absent are
     /// forgotten. Returns whether the command remains to be executed.
-    fn resolve_skipped(&mut self, command: &Command, words: &Words) -> bool {
-        let request: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+    fn resolve_skipped(&mut self, command: &Command, args: &Args) -> bool {
+        let request: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         let uses: Vec<_> = command.uses_of(&request).collect();
         let reads_inexact = uses.iter().any(|(key, key_use)| {
             !key_use.writes
                 && matches!(self.state(key), Some(State::Skipped(Reason::Inexact(_), _)))
         });
-        let (keeps_expiry, mut must_execute) = (keeps_expiry(words), false);
+        let (keeps_expiry, mut must_execute) = (keeps_expiry(args), false);
         for (key, key_use) in uses.into_iter().filter(|(_, key_use)| key_use.writes) {
             let is_deleted = key_use.flags.contains(&"delete") && command.group != "hash";
             let is_replaced = is_deleted || key_use.flags.contains(&"OW");
@@ -403,7 +407,7 @@ impl Replay {
                     self.skip_inexact(key, "inherits the expiry of a skipped key");
                 }
                 Some(State::Skipped(reason, _)) if command.group == "generic" && !is_replaced => {
-                    self.put(self.selected, key, State::Skipped(reason, expiry_set_by(words)));
+                    self.put(self.selected, key, State::Skipped(reason, expiry_set_by(args)));
                 }
                 Some(State::Skipped(Reason::Inexact(reason), _)) if !is_replaced => {
                     self.skip_inexact(key, &reason);
@@ -418,13 +422,13 @@ impl Replay {
         must_execute
     }
 
-    fn skip_failed(&mut self, command: &Command, words: &Words, error: &str) {
-        if let Some(kind) = restored_type(words, self.shard.value_bytes_max()) {
-            let state = State::Skipped(Reason::of_dump(kind), expiry_set_by(words));
-            return self.put(self.selected, &words[1], state);
+    fn skip_failed(&mut self, command: &Command, args: &Args, error: &str) {
+        if let Some(kind) = restored_type(args, self.shard.value_bytes_max()) {
+            let state = State::Skipped(Reason::of_dump(kind), expiry_set_by(args));
+            return self.put(self.selected, &args[1], state);
         }
         let reason = format!("{} failed: {error}", command.name.to_uppercase());
-        let request: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
+        let request: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
         for (key, _) in command.uses_of(&request).filter(|(_, key_use)| key_use.writes) {
             self.skip_inexact(key, &reason);
         }
@@ -443,9 +447,9 @@ impl Replay {
 }
 
 /// Returns the expiry that a canonical command of the `generic` group leaves on its key.
-fn expiry_set_by(words: &Words) -> Expiry {
-    let time = words.get(2).and_then(|word| u64::try_from(integer(word).ok()?).ok());
-    match (&words[0][..], time) {
+fn expiry_set_by(args: &Args) -> Expiry {
+    let time = args.get(2).and_then(|arg| u64::try_from(integer(arg).ok()?).ok());
+    match (&args[0][..], time) {
         (b"persist", _) | (b"restore", Some(0)) => Expiry::Never,
         (b"pexpireat" | b"restore", Some(at)) => Expiry::At(at),
         _ => Expiry::Unknown,

@@ -31,7 +31,7 @@ fn words(line: &str) -> Vec<Vec<u8>> {
 
 /// Formats a key as `key=value`, `key={field=value}`, `key:type` or `key?`, with the prefix
 /// `database/` and the suffix `@expiry` where they apply.
-fn show(RecoveredKey { database, key, value, expires_at }: RecoveredKey) -> String {
+fn format_key(RecoveredKey { database, key, value, expires_at }: RecoveredKey) -> String {
     let expiry = |at: Option<u64>| at.map(|at| format!("@{at}")).unwrap_or_default();
     let value = match value {
         Ok(Value::String(value)) => format!("={}", value.escape_ascii()),
@@ -59,9 +59,10 @@ fn recover(entries: &[Entry], commands: Vec<Vec<Vec<u8>>>) -> String {
     commands.into_iter().for_each(|words| replay.apply(words).unwrap());
     let recovered = replay.finish();
     let streamed: Vec<_> = streamed.into_iter().filter_map(|it| recovered.untouched(it)).collect();
-    let mut shown: Vec<_> = streamed.into_iter().chain(recovered.into_keys()).map(show).collect();
-    shown.sort();
-    shown.join(" ")
+    let mut formatted: Vec<_> =
+        streamed.into_iter().chain(recovered.into_keys()).map(format_key).collect();
+    formatted.sort();
+    formatted.join(" ")
 }
 
 fn check(entries: &[Entry], cases: &[(&str, &str)]) {

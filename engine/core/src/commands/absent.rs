@@ -46,12 +46,13 @@ const FAMILIES: [(&str, &str); 8] = [
 
 /// Returns the unsupported data type that the Redis command `name` operates on, if any.
 pub fn family_of(name: &str) -> Option<&'static str> {
-    let has = |names: &str| names.split(' ').any(|known| known.eq_ignore_ascii_case(name));
-    FAMILIES.iter().find(|(_, names)| has(names)).map(|(family, _)| *family)
+    let contains_name =
+        |names: &str| names.split(' ').any(|candidate| candidate.eq_ignore_ascii_case(name));
+    FAMILIES.iter().find(|(_, names)| contains_name(names)).map(|(family, _)| *family)
 }
 
 /// The remaining commands and ACL categories that exist only in Redis 8 or Valkey 9.
-const OTHERS: &str = "\
+const OTHER_NAMES: &str = "\
     bgrewriteaof client|capa client|import-source \
     cluster|addslots cluster|addslotsrange cluster|bumpepoch cluster|cancelslotmigrations \
     cluster|count-failure-reports cluster|delslots cluster|delslotsrange cluster|failover cluster|flushslot \
@@ -76,13 +77,14 @@ pub(crate) fn is_of_bundled_module(name: &str) -> bool {
 /// Returns true if an ACL rule names a command or category that exists only in Redis or Valkey.
 /// `name` must be lowercase.
 pub(crate) fn is_foreign(name: &str) -> bool {
-    let (outer, inner) = name.split_once('|').unwrap_or((name, ""));
-    let is_word = name.bytes().all(|it| it.is_ascii_alphanumeric() || b"@|._-".contains(&it));
-    let is_known = family_of(outer).is_some()
-        || OTHERS.split(' ').any(|it| it == name || it == outer)
+    let (container, subcommand) = name.split_once('|').unwrap_or((name, ""));
+    let is_well_formed =
+        name.bytes().all(|it| it.is_ascii_alphanumeric() || b"@|._-".contains(&it));
+    let is_known = family_of(container).is_some()
+        || OTHER_NAMES.split(' ').any(|it| it == name || it == container)
         || is_of_bundled_module(name)
-        || (inner == "help" && all().iter().any(|it| it.name == outer));
-    is_word && is_known
+        || (subcommand == "help" && all().iter().any(|it| it.name == container));
+    is_well_formed && is_known
 }
 
 #[cfg(test)]
@@ -94,8 +96,8 @@ mod tests {
     fn families_contain_only_unsupported_commands() {
         assert_eq!((family_of("lpush"), family_of("XINFO")), (Some("lists"), Some("streams")));
         assert_eq!(family_of("FOO"), None);
-        let present = all().iter().map(|command| command.name);
-        let foreign: Vec<&str> = present.filter(|name| is_foreign(name)).collect();
+        let supported = all().iter().map(|command| command.name);
+        let foreign: Vec<&str> = supported.filter(|name| is_foreign(name)).collect();
         assert_eq!(foreign, [""; 0]);
     }
 }

@@ -14,33 +14,33 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 /// Maximum number of bits in a value, as in Redis (512 MiB).
 const BIT_COUNT_MAX: u64 = 1 << 32;
 
-fn bit_offset(word: &[u8]) -> Result<u64> {
+fn parse_bit_offset(word: &[u8]) -> Result<u64> {
     let offset = integer(word).ok().and_then(|offset| u64::try_from(offset).ok());
-    offset.filter(|offset| *offset < BIT_COUNT_MAX).ok_or_else(wrong_offset)
+    offset.filter(|offset| *offset < BIT_COUNT_MAX).ok_or_else(invalid_offset)
 }
 
-fn wrong_offset() -> Failure {
+fn invalid_offset() -> Failure {
     Failure::text("ERR bit offset is not an integer or out of range")
 }
 
-fn byte_of(offset: u64) -> usize {
+fn byte_index(offset: u64) -> usize {
     usize::try_from(offset / 8).expect("the offset is bounded")
 }
 
 fn bit(value: &[u8], offset: u64) -> bool {
-    let byte = value.get(byte_of(offset)).copied().unwrap_or(0);
+    let byte = value.get(byte_index(offset)).copied().unwrap_or(0);
     byte >> (7 - offset % 8) & 1 == 1
 }
 
 fn set_bit_of(value: &mut [u8], offset: u64, is_set: bool) {
     let mask = 1 << (7 - offset % 8);
-    let byte = &mut value[byte_of(offset)];
+    let byte = &mut value[byte_index(offset)];
     *byte = if is_set { *byte | mask } else { *byte & !mask };
 }
 
 /// `GETBIT key offset`
 pub(crate) fn get_bit(call: &mut KeyCall<'_, '_>) -> Result {
-    let offset = bit_offset(call.arguments[2])?;
+    let offset = parse_bit_offset(call.arguments[2])?;
     let value = call.shard.read(call.key)?.map_or(&[][..], |record| record.value);
     call.reply.integer(i64::from(bit(value, offset)));
     Ok(())
@@ -48,25 +48,25 @@ pub(crate) fn get_bit(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `SETBIT key offset value`
 pub(crate) fn set_bit(call: &mut KeyCall<'_, '_>) -> Result {
-    let offset = bit_offset(call.arguments[2])?;
+    let offset = parse_bit_offset(call.arguments[2])?;
     let is_set = match call.arguments[3] {
         b"0" => false,
         b"1" => true,
         _ => return Err(Failure::text("ERR bit is not an integer or out of range")),
     };
     let bytes_max = call.shard.value_bytes_max();
-    let before = call.shard.rewrite(call.key, |value, _| {
-        let before = bit(value, offset);
-        let len = byte_of(offset) + 1;
+    let previous = call.shard.rewrite(call.key, |value, _| {
+        let previous = bit(value, offset);
+        let len = byte_index(offset) + 1;
         let grows = value.len() < len;
         if grows {
             check_len(len, bytes_max)?;
             value.resize(len, 0);
         }
         set_bit_of(value, offset, is_set);
-        Ok::<_, Failure>((grows || before != is_set, before))
+        Ok::<_, Failure>((grows || previous != is_set, previous))
     })?;
-    call.reply.integer(i64::from(before));
+    call.reply.integer(i64::from(previous));
     Ok(())
 }
 
@@ -83,8 +83,8 @@ fn parse_range(words: &[&[u8]], len: usize) -> Result<Option<BitRange>> {
     };
     let count = len_integer(len) * (8 / unit);
     let (start, end) = (integer(words[0])?, words.get(1).map_or(Ok(-1), |word| integer(word))?);
-    let from_start = |index: i64| if index < 0 { (count + index).max(0) } else { index };
-    let (start, end) = (from_start(start), from_start(end).min(count - 1));
+    let to_absolute = |index: i64| if index < 0 { (count + index).max(0) } else { index };
+    let (start, end) = (to_absolute(start), to_absolute(end).min(count - 1));
     if start > end {
         return Ok(None);
     }
@@ -109,13 +109,13 @@ pub(crate) fn count(call: &mut KeyCall<'_, '_>) -> Result {
         parse_range(words, value.len())?.filter(|_| !is_reversed)
     };
     let count = range.map_or(0, |(first, last)| {
-        let bytes = &value[byte_of(first)..=byte_of(last)];
+        let bytes = &value[byte_index(first)..=byte_index(last)];
         let (words, rest) = bytes.as_chunks();
         let all: u64 = words.iter().map(|it| u64::from(u64::from_ne_bytes(*it).count_ones())).sum();
         let all = all + rest.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>();
-        let before = (bytes[0] & !(0xff >> (first % 8))).count_ones();
+        let previous = (bytes[0] & !(0xff >> (first % 8))).count_ones();
         let after = bytes[bytes.len() - 1] & (0x7f_u8 >> (last % 8));
-        all - u64::from(before + after.count_ones())
+        all - u64::from(previous + after.count_ones())
     });
     call.reply.integer(i64::try_from(count).unwrap_or(i64::MAX));
     Ok(())
@@ -124,7 +124,7 @@ pub(crate) fn count(call: &mut KeyCall<'_, '_>) -> Result {
 /// `BITPOS key bit [start [end [BYTE | BIT]]]`: returns the position of the first matching bit.
 /// Without `end`, the value is treated as padded with zeros.
 pub(crate) fn position(call: &mut KeyCall<'_, '_>) -> Result {
-    let wanted = match call.arguments[2] {
+    let target_bit = match call.arguments[2] {
         b"0" => false,
         b"1" => true,
         word if integer(word).is_ok() => {
@@ -142,7 +142,7 @@ pub(crate) fn position(call: &mut KeyCall<'_, '_>) -> Result {
     }
     let found = call.shard.read(call.key)?;
     let Some(value) = found.map(|record| record.value) else {
-        call.reply.integer(if wanted { -1 } else { 0 });
+        call.reply.integer(if target_bit { -1 } else { 0 });
         return Ok(());
     };
     let range = if words.is_empty() {
@@ -150,27 +150,28 @@ pub(crate) fn position(call: &mut KeyCall<'_, '_>) -> Result {
     } else {
         parse_range(words, value.len())?
     };
-    let found = range.and_then(|range| first_bit(value, range, wanted));
+    let found = range.and_then(|range| first_bit(value, range, target_bit));
     let reply = match found {
         Some(at) => i64::try_from(at).unwrap_or(i64::MAX),
-        None if !wanted && words.len() < 2 && range.is_some() => len_integer(value.len()) * 8,
+        None if !target_bit && words.len() < 2 && range.is_some() => len_integer(value.len()) * 8,
         None => -1,
     };
     call.reply.integer(reply);
     Ok(())
 }
 
-fn first_bit(value: &[u8], (first, last): BitRange, wanted: bool) -> Option<u64> {
+fn first_bit(value: &[u8], (first, last): BitRange, target_bit: bool) -> Option<u64> {
     // Skip bytes that cannot contain the wanted bit.
-    let none = if wanted { 0x00 } else { 0xff };
+    let skip_byte = if target_bit { 0x00 } else { 0xff };
     let mut at = first;
     while at <= last {
-        if at.is_multiple_of(8) && value[byte_of(at)] == none {
+        if at.is_multiple_of(8) && value[byte_index(at)] == skip_byte {
             // Skip 64 bytes at a time where possible.
-            let (chunks, _) = value[byte_of(at)..].as_chunks::<64>();
-            let same = chunks.iter().take_while(|chunk| **chunk == [none; 64]).count();
-            at += if same > 0 { 64 * 8 * same as u64 } else { 8 };
-        } else if bit(value, at) == wanted {
+            let (chunks, _) = value[byte_index(at)..].as_chunks::<64>();
+            let skipped_chunks =
+                chunks.iter().take_while(|chunk| **chunk == [skip_byte; 64]).count();
+            at += if skipped_chunks > 0 { 64 * 8 * skipped_chunks as u64 } else { 8 };
+        } else if bit(value, at) == target_bit {
             return Some(at);
         } else {
             at += 1;
@@ -188,7 +189,7 @@ pub struct Combined {
     // The combination of the sources so far, excluding `first`.
     all: Vec<u8>,
     /// The bits that are set in more than one value.
-    more: Vec<u8>,
+    repeated: Vec<u8>,
     /// True once `all` holds the final result.
     is_finished: bool,
 }
@@ -220,13 +221,13 @@ impl Operation {
             ("ANDOR", Self::AndOr),
             ("ONE", Self::One),
         ];
-        let known = all.into_iter().find(|(name, _)| is_word(words[1], name));
-        let (_, operation) = known.ok_or(Failure::Syntax)?;
+        let entry = all.into_iter().find(|(name, _)| is_word(words[1], name));
+        let (_, operation) = entry.ok_or(Failure::Syntax)?;
         let source_count = words.len() - 3;
         if operation == Self::Not && source_count != 1 {
             return Err(Failure::text("ERR BITOP NOT must be called with a single source key."));
         }
-        if operation.sets_first_apart() && source_count < 2 {
+        if operation.treats_first_separately() && source_count < 2 {
             let text =
                 "ERR BITOP DIFF, DIFF1 and ANDOR must be called with at least two source keys.";
             return Err(Failure::text(text));
@@ -234,7 +235,7 @@ impl Operation {
         Ok(operation)
     }
 
-    const fn sets_first_apart(self) -> bool {
+    const fn treats_first_separately(self) -> bool {
         matches!(self, Self::Diff | Self::Diff1 | Self::AndOr)
     }
 }
@@ -243,14 +244,14 @@ impl Combined {
     /// Adds the value of the source at `index`.
     pub fn add(&mut self, operation: Operation, index: usize, value: &[u8]) {
         match operation {
-            _ if index == 0 && operation.sets_first_apart() => self.first = value.to_vec(),
+            _ if index == 0 && operation.treats_first_separately() => self.first = value.to_vec(),
             _ if index == 0 => self.all = value.to_vec(),
             Operation::And => merge(&mut self.all, value, |all, value| all & value),
             Operation::Xor => merge(&mut self.all, value, |all, value| all ^ value),
             Operation::One => {
-                let mut twice = value.to_vec();
-                merge(&mut twice, &self.all, |value, all| value & all);
-                merge(&mut self.more, &twice, |more, twice| more | twice);
+                let mut overlap = value.to_vec();
+                merge(&mut overlap, &self.all, |value, all| value & all);
+                merge(&mut self.repeated, &overlap, |repeated, overlap| repeated | overlap);
                 merge(&mut self.all, value, |all, value| all | value);
             }
             _ => merge(&mut self.all, value, |all, value| all | value),
@@ -262,11 +263,11 @@ impl Combined {
         if std::mem::replace(&mut self.is_finished, true) {
             return &self.all;
         }
-        let Self { first, all, more, .. } = self;
+        let Self { first, all, repeated, .. } = self;
         match operation {
             Operation::And | Operation::Or | Operation::Xor => {}
             Operation::Not => merge(all, &[], |all, _| !all),
-            Operation::One => merge(all, more, |all, more| all & !more),
+            Operation::One => merge(all, repeated, |all, repeated| all & !repeated),
             Operation::Diff => merge(all, first, |others, first| first & !others),
             Operation::Diff1 => merge(all, first, |others, first| !first & others),
             Operation::AndOr => merge(all, first, |others, first| first & others),
@@ -278,8 +279,8 @@ impl Combined {
 /// Combines `all` with `value`, eight bytes at a time. The shorter one is padded with zeros.
 fn merge(all: &mut Vec<u8>, value: &[u8], combine: impl Fn(u64, u64) -> u64) {
     all.resize(all.len().max(value.len()), 0);
-    let (both, rest) = all.split_at_mut(value.len());
-    let (words, last) = both.as_chunks_mut();
+    let (common, rest) = all.split_at_mut(value.len());
+    let (words, last) = common.as_chunks_mut();
     let (value_words, value_last) = value.as_chunks();
     let word = |all: &mut [u8; 8], value: [u8; 8]| {
         *all = combine(u64::from_ne_bytes(*all), u64::from_ne_bytes(value)).to_ne_bytes();
@@ -303,7 +304,7 @@ pub(crate) fn combine(
     let operation = Operation::parse(words)?;
     let sources = &words[3..];
     let mut memo = scope.take_memo();
-    scope.do_parts(&mut memo, sources.len(), |scope, memo, at| {
+    scope.run_parts(&mut memo, sources.len(), |scope, memo, at| {
         let key = scope.key(sources[at]);
         let record = scope.of(key.token).read(key)?;
         let value = record.as_ref().map_or(&[][..], |record| record.value);
@@ -318,7 +319,7 @@ pub(crate) fn combine(
         combined => shard.write(target, combined, None),
     };
     if written == Err(Error::Busy) {
-        scope.keep_memo(memo);
+        scope.save_memo(memo);
     }
     written?;
     reply.integer(len_integer(len));
@@ -350,34 +351,34 @@ enum FieldStep {
 
 impl Field {
     fn parse(kind: &[u8], offset: &[u8]) -> Result<Self> {
-        let wrong_kind = || {
+        let invalid_type = || {
             let text = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but \
                         i64 is.";
             Failure::text(text)
         };
-        let (sign, bits) = kind.split_first().ok_or_else(wrong_kind)?;
+        let (sign, bits) = kind.split_first().ok_or_else(invalid_type)?;
         let is_signed = match sign {
             b'i' => true,
             b'u' => false,
-            _ => return Err(wrong_kind()),
+            _ => return Err(invalid_type()),
         };
         let bits = integer(bits).ok().and_then(|bits| u32::try_from(bits).ok());
         let bits_max = if is_signed { 64 } else { 63 };
-        let bits = bits.filter(|bits| (1..=bits_max).contains(bits)).ok_or_else(wrong_kind)?;
+        let bits = bits.filter(|bits| (1..=bits_max).contains(bits)).ok_or_else(invalid_type)?;
         let (offset, factor) = match offset.strip_prefix(b"#") {
             Some(index) => (index, u64::from(bits)),
             None => (offset, 1),
         };
         let offset = integer(offset).ok().and_then(|offset| u64::try_from(offset).ok());
         let offset = offset.and_then(|offset| offset.checked_mul(factor));
-        let is_within = |offset: &u64| offset.saturating_add(u64::from(bits)) <= BIT_COUNT_MAX;
-        let offset = offset.filter(is_within).ok_or_else(wrong_offset)?;
+        let is_in_range = |offset: &u64| offset.saturating_add(u64::from(bits)) <= BIT_COUNT_MAX;
+        let offset = offset.filter(is_in_range).ok_or_else(invalid_offset)?;
         Ok(Self { is_signed, bits, offset })
     }
 
     fn get(self, value: &[u8]) -> i64 {
         // Load the bytes that the field spans (at most nine) as one number.
-        let (first, last) = (byte_of(self.offset), self.value_bytes());
+        let (first, last) = (byte_index(self.offset), self.value_bytes());
         let byte = |at: usize| u128::from(value.get(at).copied().unwrap_or(0));
         let bytes = (first..last).fold(0_u128, |all, at| all << 8 | byte(at));
         let trailing_bits = (8 - (self.offset + u64::from(self.bits)) % 8) % 8;
@@ -398,7 +399,7 @@ impl Field {
 
     /// Returns the minimum length in bytes of a value that contains the field.
     fn value_bytes(self) -> usize {
-        byte_of(self.offset + u64::from(self.bits) - 1) + 1
+        byte_index(self.offset + u64::from(self.bits) - 1) + 1
     }
 
     /// Returns the minimum and maximum values of the field.
@@ -419,14 +420,14 @@ impl Field {
     /// Applies the overflow rule to a number that may be too large or too small.
     fn fit(self, number: i128, overflow: Overflow) -> Option<i64> {
         let (min, max) = self.bounds();
-        let fits = |number: i128| i64::try_from(number).expect("fields have at most 64 bits");
+        let to_i64 = |number: i128| i64::try_from(number).expect("fields have at most 64 bits");
         if (min..=max).contains(&number) {
-            return Some(fits(number));
+            return Some(to_i64(number));
         }
         match overflow {
             Overflow::Fail => None,
-            Overflow::Saturate => Some(fits(number.clamp(min, max))),
-            Overflow::Wrap => Some(fits((number - min).rem_euclid(max - min + 1) + min)),
+            Overflow::Saturate => Some(to_i64(number.clamp(min, max))),
+            Overflow::Wrap => Some(to_i64((number - min).rem_euclid(max - min + 1) + min)),
         }
     }
 }
@@ -552,13 +553,13 @@ mod tests {
             let bits = rng.u32(1..=if is_signed { 64 } else { 63 });
             let field = Field { is_signed, bits, offset: rng.u64(..40) };
             let mut value: Vec<u8> = (0..14).map(|_| rng.u8(..)).collect();
-            let before = value.clone();
+            let previous = value.clone();
             let number = field.fit(i128::from(rng.i64(..)), Overflow::Wrap).unwrap();
             field.set(&mut value, number);
             assert_eq!(field.get(&value), number);
             let outside =
                 (0..112).filter(|at| !(field.offset..field.offset + u64::from(bits)).contains(at));
-            assert!(outside.into_iter().all(|at| bit(&value, at) == bit(&before, at)));
+            assert!(outside.into_iter().all(|at| bit(&value, at) == bit(&previous, at)));
         }
     }
 

@@ -25,25 +25,25 @@ pub(super) enum OnlyIf<'a> {
 }
 
 impl<'a> OnlyIf<'a> {
-    /// Parses the condition that starts with `word`. Returns `None` if `word` is not a condition.
+    /// Parses the condition that starts with `arg`. Returns `None` if `arg` is not a condition.
     pub(super) fn parse(
-        word: &[u8],
+        arg: &[u8],
         rest: &mut impl Iterator<Item = &'a [u8]>,
     ) -> Result<Option<Self>> {
         let mut value = || rest.next().ok_or(Failure::Syntax);
-        Ok(Some(match word {
-            _ if is_word(word, "NX") => Self::Absent,
-            _ if is_word(word, "XX") => Self::Present,
-            _ if is_word(word, "IFEQ") => Self::Equal(value()?),
-            _ if is_word(word, "IFNE") => Self::Unequal(value()?),
-            _ if is_word(word, "IFDEQ") => Self::Digest(parse_digest(value()?)?),
-            _ if is_word(word, "IFDNE") => Self::OtherDigest(parse_digest(value()?)?),
+        Ok(Some(match arg {
+            _ if is_word(arg, "NX") => Self::Absent,
+            _ if is_word(arg, "XX") => Self::Present,
+            _ if is_word(arg, "IFEQ") => Self::Equal(value()?),
+            _ if is_word(arg, "IFNE") => Self::Unequal(value()?),
+            _ if is_word(arg, "IFDEQ") => Self::Digest(parse_digest(value()?)?),
+            _ if is_word(arg, "IFDNE") => Self::OtherDigest(parse_digest(value()?)?),
             _ => return Ok(None),
         }))
     }
 
     /// Returns true if the condition depends only on the existence of the key.
-    pub(super) const fn is_about_presence(self) -> bool {
+    pub(super) const fn checks_existence_only(self) -> bool {
         matches!(self, Self::Absent | Self::Present)
     }
 
@@ -60,9 +60,9 @@ impl<'a> OnlyIf<'a> {
     }
 }
 
-fn parse_digest(word: &[u8]) -> Result<u64> {
-    let is_digest = word.len() == 16 && word.iter().all(u8::is_ascii_hexdigit);
-    let text = std::str::from_utf8(word).ok().filter(|_| is_digest);
+fn parse_digest(arg: &[u8]) -> Result<u64> {
+    let is_digest = arg.len() == 16 && arg.iter().all(u8::is_ascii_hexdigit);
+    let text = std::str::from_utf8(arg).ok().filter(|_| is_digest);
     let digest = text.and_then(|text| u64::from_str_radix(text, 16).ok());
     digest.ok_or_else(|| Failure::text("ERR digest must be exactly 16 hexadecimal characters"))
 }
@@ -84,12 +84,12 @@ pub(super) fn delete_if_equal(call: &mut KeyCall<'_, '_>) -> Result {
 /// `DELEX key [IFEQ value | IFNE value | IFDEQ digest | IFDNE digest]`
 pub(super) fn delete_if(call: &mut KeyCall<'_, '_>) -> Result {
     let mut rest = call.arguments[2..].iter().copied();
-    let Some(word) = rest.next() else {
+    let Some(arg) = rest.next() else {
         let is_deleted = call.shard.remove(call.key)?;
         call.reply.integer(i64::from(is_deleted));
         return Ok(());
     };
-    let only_if = OnlyIf::parse(word, &mut rest)?.filter(|only_if| !only_if.is_about_presence());
+    let only_if = OnlyIf::parse(arg, &mut rest)?.filter(|only_if| !only_if.checks_existence_only());
     let only_if = only_if.filter(|_| rest.next().is_none()).ok_or(Failure::Syntax)?;
     delete_only_if(call, only_if)
 }
@@ -105,8 +105,8 @@ fn delete_only_if(call: &mut KeyCall<'_, '_>, only_if: OnlyIf<'_>) -> Result {
 }
 
 /// The arguments of `INCREX` after its key.
-struct Increment<'a> {
-    by: Option<&'a [u8]>,
+struct IncrementOptions<'a> {
+    delta: Option<&'a [u8]>,
     is_float: bool,
     min: Option<&'a [u8]>,
     max: Option<&'a [u8]>,
@@ -114,45 +114,45 @@ struct Increment<'a> {
     /// `Some(None)` removes the expiry.
     expires_at: Option<Option<WallTime>>,
     /// If true, the expiry is set only when the key has none (`ENX`).
-    only_without: bool,
+    only_if_no_expiry: bool,
     only_if: Option<OnlyIf<'a>>,
 }
 
-fn parse_increment<'a>(words: &[&'a [u8]], now: WallTime) -> Result<Increment<'a>> {
-    let mut parsed = Increment {
-        by: None,
+fn parse_increment<'a>(args: &[&'a [u8]], now: WallTime) -> Result<IncrementOptions<'a>> {
+    let mut parsed = IncrementOptions {
+        delta: None,
         is_float: false,
         min: None,
         max: None,
         saturates: false,
         expires_at: None,
-        only_without: false,
+        only_if_no_expiry: false,
         only_if: None,
     };
-    let mut rest = words.iter().copied();
-    while let Some(word) = rest.next() {
-        let is_float = is_word(word, "BYFLOAT");
-        if is_float || is_word(word, "BYINT") {
-            let by = parsed.by.replace(rest.next().ok_or(Failure::Syntax)?);
+    let mut rest = args.iter().copied();
+    while let Some(arg) = rest.next() {
+        let is_float = is_word(arg, "BYFLOAT");
+        if is_float || is_word(arg, "BYINT") {
+            let delta = parsed.delta.replace(rest.next().ok_or(Failure::Syntax)?);
             parsed.is_float = is_float;
-            if by.is_some() {
+            if delta.is_some() {
                 return Err(Failure::Syntax);
             }
-        } else if is_word(word, "LBOUND") {
+        } else if is_word(arg, "LBOUND") {
             parsed.min = Some(rest.next().ok_or(Failure::Syntax)?);
-        } else if is_word(word, "UBOUND") {
+        } else if is_word(arg, "UBOUND") {
             parsed.max = Some(rest.next().ok_or(Failure::Syntax)?);
-        } else if is_word(word, "SATURATE") {
+        } else if is_word(arg, "SATURATE") {
             parsed.saturates = true;
-        } else if is_word(word, "ENX") {
-            parsed.only_without = true;
-        } else if is_word(word, "NX") || is_word(word, "XX") {
-            parsed.only_if = OnlyIf::parse(word, &mut rest)?;
+        } else if is_word(arg, "ENX") {
+            parsed.only_if_no_expiry = true;
+        } else if is_word(arg, "NX") || is_word(arg, "XX") {
+            parsed.only_if = OnlyIf::parse(arg, &mut rest)?;
         } else {
-            let expires_at = if is_word(word, "PERSIST") {
+            let expires_at = if is_word(arg, "PERSIST") {
                 None
             } else {
-                let unit = Unit::of_option(word).ok_or(Failure::Syntax)?;
+                let unit = Unit::of_option(arg).ok_or(Failure::Syntax)?;
                 let amount = rest.next().ok_or(Failure::Syntax)?;
                 Some(positive_time(unit, amount, now, "increx")?)
             };
@@ -161,8 +161,8 @@ fn parse_increment<'a>(words: &[&'a [u8]], now: WallTime) -> Result<Increment<'a
             }
         }
     }
-    let is_set = matches!(parsed.expires_at, Some(Some(_)));
-    if parsed.only_without && !is_set { Err(Failure::Syntax) } else { Ok(parsed) }
+    let sets_expiry = matches!(parsed.expires_at, Some(Some(_)));
+    if parsed.only_if_no_expiry && !sets_expiry { Err(Failure::Syntax) } else { Ok(parsed) }
 }
 
 /// `INCREX key [BYINT n | BYFLOAT x] [LBOUND min] [UBOUND max] [SATURATE]
@@ -173,25 +173,25 @@ fn parse_increment<'a>(words: &[&'a [u8]], now: WallTime) -> Result<Increment<'a
 pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
     let options = parse_increment(&call.arguments[2..], call.shard.now())?;
     let record = call.shard.read(call.key)?;
-    let (value, before) = (record.map(|it| it.value), record.and_then(|it| it.expires_at));
-    let may = options.only_if.is_none_or(|only_if| only_if.holds(value));
+    let (value, previous_expiry) = (record.map(|it| it.value), record.and_then(|it| it.expires_at));
+    let is_allowed = options.only_if.is_none_or(|only_if| only_if.holds(value));
     let current = value.unwrap_or(b"0").to_vec();
-    let (is_done, new, added) = if options.is_float {
+    let (is_applied, new, added) = if options.is_float {
         add_float(&current, &options)
     } else {
         add_integer(&current, &options)
     }?;
-    let is_done = is_done && may;
-    if is_done {
+    let is_applied = is_applied && is_allowed;
+    if is_applied {
         let expires_at = match options.expires_at {
-            Some(at) if !options.only_without || before.is_none() => at,
-            _ => before,
+            Some(at) if !options.only_if_no_expiry || previous_expiry.is_none() => at,
+            _ => previous_expiry,
         };
         call.shard.write_or_remove(call.key, new.as_bytes(), expires_at)?;
     }
     let unchanged = String::from_utf8_lossy(&current).into_owned();
     call.reply.array(2);
-    for text in if is_done { [new, added] } else { [unchanged, "0".to_owned()] } {
+    for text in if is_applied { [new, added] } else { [unchanged, "0".to_owned()] } {
         match text.parse::<i64>() {
             Ok(number) if !options.is_float => call.reply.integer(number),
             _ if call.reply.protocol() == crate::resp::Protocol::Resp3 => {
@@ -204,45 +204,45 @@ pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
 }
 
 /// The result of an increment: whether it may be written, the new value, and the amount added.
-type Sum = (bool, String, String);
+type IncrementResult = (bool, String, String);
 
-fn add_integer(current: &[u8], options: &Increment<'_>) -> Result<Sum> {
+fn add_integer(current: &[u8], options: &IncrementOptions<'_>) -> Result<IncrementResult> {
     let current = parse_integer(current).ok_or(Failure::Store(Error::NotAnInteger))?;
-    let by = options.by.map_or(Ok(1), integer)?;
+    let delta = options.delta.map_or(Ok(1), integer)?;
     let min = options.min.map_or(Ok(i64::MIN), integer)?;
     let max = options.max.map_or(Ok(i64::MAX), integer)?;
     if min > max {
         return Err(Failure::text("ERR LBOUND must not be greater than UBOUND"));
     }
-    let sum = i128::from(current) + i128::from(by);
-    let within = sum.clamp(i128::from(min), i128::from(max));
-    let new = i64::try_from(within).expect("the sum is clamped");
+    let sum = i128::from(current) + i128::from(delta);
+    let clamped = sum.clamp(i128::from(min), i128::from(max));
+    let new = i64::try_from(clamped).expect("the sum is clamped");
     let added = i128::from(new) - i128::from(current);
-    Ok((within == sum || options.saturates, new.to_string(), added.to_string()))
+    Ok((clamped == sum || options.saturates, new.to_string(), added.to_string()))
 }
 
-fn add_float(current: &[u8], options: &Increment<'_>) -> Result<Sum> {
-    let bound = |word: Option<&[u8]>, other| {
-        word.map_or(Ok(other), |word| parse_float(word).ok_or(Failure::NotAFloat))
+fn add_float(current: &[u8], options: &IncrementOptions<'_>) -> Result<IncrementResult> {
+    let bound = |arg: Option<&[u8]>, other| {
+        arg.map_or(Ok(other), |arg| parse_float(arg).ok_or(Failure::NotAFloat))
     };
     let (min, max) = (bound(options.min, f64::NEG_INFINITY)?, bound(options.max, f64::INFINITY)?);
     if min > max {
         return Err(Failure::text("ERR LBOUND must not be greater than UBOUND"));
     }
-    let by = options.by.unwrap_or(b"1");
-    let sum = add_floats(current, by)?;
+    let delta = options.delta.unwrap_or(b"1");
+    let sum = add_floats(current, delta)?;
     let number = parse_float(sum.as_bytes()).ok_or(Failure::NotAFloat)?;
-    let text = |word: Option<&[u8]>| super::text(word.unwrap_or_default());
+    let text = |arg: Option<&[u8]>| super::text(arg.unwrap_or_default());
     let new = match number {
         _ if number < min => text(options.min),
         _ if number > max => text(options.max),
-        _ => return Ok((true, sum, super::text(by))),
+        _ => return Ok((true, sum, super::text(delta))),
     };
-    let minus = match current.strip_prefix(b"-") {
+    let negated = match current.strip_prefix(b"-") {
         Some(positive) => positive.to_vec(),
         None => [b"-", current].concat(),
     };
-    let added = add_floats(new.as_bytes(), &minus)?;
+    let added = add_floats(new.as_bytes(), &negated)?;
     Ok((options.saturates, new, added))
 }
 
@@ -252,51 +252,51 @@ fn add_float(current: &[u8], options: &Increment<'_>) -> Result<Sum> {
 /// Replies with 1 if all keys were set, or 0 if none was.
 pub(super) fn set_all(
     scope: &mut TransactionScope<'_>,
-    words: &[&[u8]],
+    args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    let count = integer(words[1]).ok().and_then(|count| usize::try_from(count).ok());
+    let count = integer(args[1]).ok().and_then(|count| usize::try_from(count).ok());
     let count = count.filter(|count| *count > 0);
     let count = count.ok_or_else(|| Failure::text("ERR invalid numkeys value"))?;
-    let pairs = count.checked_mul(2).and_then(|len| words[2..].split_at_checked(len));
+    let pairs = count.checked_mul(2).and_then(|len| args[2..].split_at_checked(len));
     let (pairs, options) = pairs.ok_or_else(|| Failure::Arity("msetex".to_owned()))?;
     let first = scope.key(pairs[0]);
     let now = scope.of(first.token).now();
-    let (mut only_if, mut expires_at, mut keeps) = (None, None, false);
+    let (mut only_if, mut expires_at, mut keeps_ttl) = (None, None, false);
     let mut rest = options.iter().copied();
-    while let Some(word) = rest.next() {
-        if is_word(word, "NX") || is_word(word, "XX") {
-            if only_if.replace(is_word(word, "XX")).is_some() {
+    while let Some(arg) = rest.next() {
+        if is_word(arg, "NX") || is_word(arg, "XX") {
+            if only_if.replace(is_word(arg, "XX")).is_some() {
                 return Err(Failure::Syntax);
             }
-        } else if keeps || expires_at.is_some() {
+        } else if keeps_ttl || expires_at.is_some() {
             return Err(Failure::Syntax);
-        } else if is_word(word, "KEEPTTL") {
-            keeps = true;
+        } else if is_word(arg, "KEEPTTL") {
+            keeps_ttl = true;
         } else {
-            let unit = Unit::of_option(word).ok_or(Failure::Syntax)?;
+            let unit = Unit::of_option(arg).ok_or(Failure::Syntax)?;
             let amount = rest.next().ok_or(Failure::Syntax)?;
             expires_at = Some(positive_time(unit, amount, now, "msetex")?);
         }
     }
-    let (mut may, mut memo) = (true, scope.take_memo());
+    let (mut is_allowed, mut memo) = (true, scope.take_memo());
     // The first pass checks all keys, and the second writes them.
-    scope.do_parts(&mut memo, 2 * count, |scope, _, at| {
+    scope.run_parts(&mut memo, 2 * count, |scope, _, at| {
         let pair = &pairs[at % count * 2..][..2];
         let key = scope.key(pair[0]);
         let shard = scope.of(key.token);
         if at < count {
             shard.check_sizes(key, pair[1])?;
-            if let Some(must_be_there) = only_if {
-                may = shard.has(key)? == must_be_there;
+            if let Some(must_exist) = only_if {
+                is_allowed = shard.has(key)? == must_exist;
             }
-            return Ok(may);
+            return Ok(is_allowed);
         }
-        let before =
-            if keeps { shard.inspect(key)?.and_then(|record| record.expires_at) } else { None };
-        shard.write_or_remove(key, pair[1], expires_at.or(before))?;
+        let previous_expiry =
+            if keeps_ttl { shard.inspect(key)?.and_then(|record| record.expires_at) } else { None };
+        shard.write_or_remove(key, pair[1], expires_at.or(previous_expiry))?;
         Ok(true)
     })?;
-    reply.integer(i64::from(may));
+    reply.integer(i64::from(is_allowed));
     Ok(())
 }

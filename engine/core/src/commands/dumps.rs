@@ -6,7 +6,7 @@ use gridkv_cluster::{ValueType, WallTime};
 use super::failure::Failure;
 use super::strings::Unit;
 use super::{KeyCall, integer, is_word};
-use crate::rdb::{NotRestored, dump as dumped, restore as restored};
+use crate::rdb::{NotRestored, dump as serialize, restore as deserialize};
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
@@ -14,7 +14,7 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 pub(super) fn dump(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
     match call.shard.read_any(call.key)? {
-        Some(record) => call.reply.bulk(&dumped(record.value_type, record.value, now)),
+        Some(record) => call.reply.bulk(&serialize(record.value_type, record.value, now)),
         None => call.reply.null(),
     }
     Ok(())
@@ -24,12 +24,12 @@ pub(super) fn dump(call: &mut KeyCall<'_, '_>) -> Result {
 pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
     let (mut replaces, mut is_absolute) = (false, false);
     let mut rest = call.arguments[4..].iter();
-    while let Some(word) = rest.next() {
-        if is_word(word, "REPLACE") {
+    while let Some(arg) = rest.next() {
+        if is_word(arg, "REPLACE") {
             replaces = true;
-        } else if is_word(word, "ABSTTL") {
+        } else if is_word(arg, "ABSTTL") {
             is_absolute = true;
-        } else if is_word(word, "IDLETIME") || is_word(word, "FREQ") {
+        } else if is_word(arg, "IDLETIME") || is_word(arg, "FREQ") {
             // Access statistics from the source server are ignored.
             integer(rest.next().ok_or(Failure::Syntax)?)?;
         } else {
@@ -39,18 +39,19 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
     if !replaces && call.shard.uses(call.key)? {
         return Err(Failure::text("BUSYKEY Target key name already exists."));
     }
-    let expires_at = expiry(call.arguments[2], is_absolute, call.shard.now())?;
+    let expires_at = parse_expiry(call.arguments[2], is_absolute, call.shard.now())?;
     let bytes_max = call.shard.value_bytes_max();
-    let (value_type, value) = restored(call.arguments[3], bytes_max).map_err(|why| match why {
-        NotRestored::TooLong => {
-            Failure::text("ERR string exceeds maximum allowed size (max_value)")
-        }
-        NotRestored::Damaged => Failure::text("ERR DUMP payload version or checksum are wrong"),
-        NotRestored::Malformed => Failure::text("ERR Bad data format"),
-        NotRestored::Other(name) => Failure::text(format!(
-            "ERR Bad data format: unsupported type {name}; GridKV stores strings and hashes"
-        )),
-    })?;
+    let (value_type, value) =
+        deserialize(call.arguments[3], bytes_max).map_err(|error| match error {
+            NotRestored::TooLong => {
+                Failure::text("ERR string exceeds maximum allowed size (max_value)")
+            }
+            NotRestored::Damaged => Failure::text("ERR DUMP payload version or checksum are wrong"),
+            NotRestored::Malformed => Failure::text("ERR Bad data format"),
+            NotRestored::Other(name) => Failure::text(format!(
+                "ERR Bad data format: unsupported type {name}; GridKV stores strings and hashes"
+            )),
+        })?;
     match value_type {
         ValueType::String => call.shard.write_or_remove(call.key, &value, expires_at)?,
         _ => call.shard.write_as(call.key, value_type, &value, expires_at)?,
@@ -60,7 +61,7 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
 }
 
 /// Returns the expiry of a restored key. A TTL of 0 means no expiry.
-fn expiry(amount: &[u8], is_absolute: bool, now: WallTime) -> Result<Option<WallTime>> {
+fn parse_expiry(amount: &[u8], is_absolute: bool, now: WallTime) -> Result<Option<WallTime>> {
     let amount = integer(amount)?;
     if amount < 0 {
         return Err(Failure::text("ERR Invalid TTL value, must be >= 0"));

@@ -21,7 +21,7 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// CPU time limit of a single-key transaction. The replicas agree on it as one read-modify-write,
 /// which the owning core computes without yielding.
-const TIME_MAX: Duration = Duration::from_millis(50);
+const CPU_TIME_MAX: Duration = Duration::from_millis(50);
 
 /// Precedes the user whose permissions apply to the transaction's scripts.
 const PERMISSIONS: &[u8] = b"rights";
@@ -145,8 +145,8 @@ pub(super) fn run_on_key(call: &mut KeyCall<'_, '_>) -> Result {
         let version: &[u8] = if protocol == Protocol::Resp2 { b"2" } else { b"3" };
         let id = RequestId::new(id, sequence, &[&[version], words].concat());
         out.extend(call.shard.once(call.key, id, |shard| {
-            let mut answer = Vec::new();
-            run(shard, &mut answer).map(|()| answer)
+            let mut recorded = Vec::new();
+            run(shard, &mut recorded).map(|()| recorded)
         })?);
     } else {
         run(call.shard, out)?;
@@ -166,7 +166,7 @@ fn run_requests(
 ) -> Result<Vec<u8>> {
     let mut scope = TransactionScope::shard(shard)
         .with_permissions_of(user.map(|user| -> &dyn PermissionCheck { user }));
-    let limit = TimeLimit::new(TIME_MAX);
+    let limit = TimeLimit::new(CPU_TIME_MAX);
     limit.start(&**scope.effort().clock());
     for request in requests {
         if limit.is_reached(&**scope.effort().clock()) {
@@ -204,8 +204,8 @@ fn parse_requests<'w>(
             continue;
         }
         let command = command_of(request[0], || request.get(1).copied()).ok_or(Failure::Syntax)?;
-        let is_block = command.name == "gridkv|block";
-        if !command.runs_in_transaction() || is_block || !command.takes(request.len()) {
+        let is_nested = command.name == "gridkv|block";
+        if !command.runs_in_transaction() || is_nested || !command.takes(request.len()) {
             return Err(Failure::Syntax);
         }
         if command.keys_of(request).iter().any(|it| *it != key) {

@@ -59,15 +59,15 @@ pub(crate) const RENAMES: InOrder = &[TAKE, SET];
 pub(crate) const RENAMES_NEW: InOrder = &[TAKE, ADD];
 
 /// Determines from the arguments of a request how it accesses its key.
-pub(crate) type ByWords = fn(&[&[u8]]) -> InOrder;
+pub(crate) type ByArgs = fn(&[&[u8]]) -> InOrder;
 
 /// How a command accesses its keys.
 #[derive(Clone, Copy)]
 pub struct Uses {
     /// The broadest access that the command may need.
-    pub(crate) most: InOrder,
+    pub(crate) broadest: InOrder,
     /// Set for single-key commands whose access depends on their arguments.
-    pub by_words: Option<ByWords>,
+    pub by_args: Option<ByArgs>,
 }
 
 /// A run of keys that a command accesses in the same way.
@@ -86,38 +86,38 @@ impl Command {
     /// Returns the keys of a request, each with the access that the request makes to it.
     pub fn uses_of<'w>(
         &self,
-        words: &[&'w [u8]],
+        args: &[&'w [u8]],
     ) -> impl Iterator<Item = (&'w [u8], KeyUse)> + use<'w> {
-        let uses = self.uses.by_words.map_or(self.uses.most, |by_words| by_words(words));
-        let keys = self.keys_of(words).into_iter().enumerate();
+        let uses = self.uses.by_args.map_or(self.uses.broadest, |by_args| by_args(args));
+        let keys = self.keys_of(args).into_iter().enumerate();
         keys.map(move |(at, key)| (key, uses[at.min(uses.len() - 1)]))
     }
 
     /// Returns how to collect the reply when it comes from a single core.
-    pub fn gather_of(&self, words: &[&[u8]]) -> Gather {
-        let uses = self.uses.by_words.map_or(self.uses.most, |by_words| by_words(words));
+    pub fn gather_of(&self, args: &[&[u8]]) -> Gather {
+        let uses = self.uses.by_args.map_or(self.uses.broadest, |by_args| by_args(args));
         if uses.iter().any(|it| it.reads) { Gather::Value } else { Gather::One }
     }
 
     /// Returns true if the reply can be many times larger than any value. A client may have only
     /// one such request in flight.
     #[inline]
-    pub fn may_outgrow_values(&self, words: &[&[u8]]) -> bool {
-        self.name == "hrandfield" && words.get(2).is_some_and(|count| count.starts_with(b"-"))
+    pub fn may_outgrow_values(&self, args: &[&[u8]]) -> bool {
+        self.name == "hrandfield" && args.get(2).is_some_and(|count| count.starts_with(b"-"))
     }
 
     /// Returns the key specifications, for clients that locate the keys themselves.
     pub fn key_series(&self) -> Vec<KeySeries> {
         let Keys { first, last, step } = self.keys;
-        let uses = self.uses.most;
+        let uses = self.uses.broadest;
         let series = |(at, key_use): (usize, &KeyUse)| {
             let is_last = at + 1 == uses.len();
-            let begin = first + at * step;
+            let start = first + at * step;
             // Convert an absolute position into one relative to the first key.
             let distance = usize::try_from(last).map_or(last, |last| {
-                isize::try_from(last.saturating_sub(begin)).expect("positions are small")
+                isize::try_from(last.saturating_sub(start)).expect("positions are small")
             });
-            KeySeries { key_use: *key_use, first: begin, last: if is_last { distance } else { 0 } }
+            KeySeries { key_use: *key_use, first: start, last: if is_last { distance } else { 0 } }
         };
         uses.iter().enumerate().map(series).collect()
     }
@@ -129,12 +129,12 @@ mod tests {
     use super::super::table::{all, command_of};
 
     fn uses(request: &str) -> Vec<String> {
-        let words: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
-        let command = command_of(words[0], || words.get(1).copied()).unwrap();
-        let shown = |(key, it): (&[u8], super::KeyUse)| {
+        let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
+        let command = command_of(args[0], || args.get(1).copied()).unwrap();
+        let describe = |(key, it): (&[u8], super::KeyUse)| {
             format!("{} {}", String::from_utf8_lossy(key), it.flags.join(" "))
         };
-        command.uses_of(&words).map(shown).collect()
+        command.uses_of(&args).map(describe).collect()
     }
 
     #[test]
@@ -158,7 +158,7 @@ mod tests {
     #[test]
     fn table_gives_each_key_a_use() {
         for command in all() {
-            let uses = command.uses.most;
+            let uses = command.uses.broadest;
             assert_eq!(command.keys.first > 0, !uses.is_empty(), "{}", command.name);
             let writes = uses.iter().any(|it| it.writes);
             assert!(!writes || command.has(Flag::Write), "{}", command.name);

@@ -56,16 +56,16 @@ impl OnlyIf {
     }
 }
 
-pub(super) fn parse_only_if(words: &[&[u8]]) -> Result<OnlyIf> {
+pub(super) fn parse_only_if(args: &[&[u8]]) -> Result<OnlyIf> {
     let mut only_if = OnlyIf::default();
-    for word in words {
-        let flag = match word {
-            _ if is_word(word, "NX") => &mut only_if.nx,
-            _ if is_word(word, "XX") => &mut only_if.xx,
-            _ if is_word(word, "GT") => &mut only_if.gt,
-            _ if is_word(word, "LT") => &mut only_if.lt,
+    for arg in args {
+        let flag = match arg {
+            _ if is_word(arg, "NX") => &mut only_if.nx,
+            _ if is_word(arg, "XX") => &mut only_if.xx,
+            _ if is_word(arg, "GT") => &mut only_if.gt,
+            _ if is_word(arg, "LT") => &mut only_if.lt,
             _ => {
-                return Err(Failure::text(format!("ERR Unsupported option {}", super::text(word))));
+                return Err(Failure::text(format!("ERR Unsupported option {}", super::text(arg))));
             }
         };
         *flag = true;
@@ -89,7 +89,7 @@ fn set_expiry(call: &mut KeyCall<'_, '_>, unit: Unit, name: &str) -> Result {
     };
     let Some(record) = call.shard.inspect(call.key)? else {
         if instant <= call.shard.now() && call.arguments.len() == 3 {
-            call.shard.note_nothing_deleted();
+            call.shard.record_nothing_deleted();
         }
         call.reply.integer(0);
         return Ok(());
@@ -209,7 +209,7 @@ pub(super) fn object_frequency(call: &mut KeyCall<'_, '_>) -> Result {
 pub(super) fn memory_usage(call: &mut KeyCall<'_, '_>) -> Result {
     match call.arguments[3..] {
         [] => {}
-        [word, count] if is_word(word, "SAMPLES") => {
+        [arg, count] if is_word(arg, "SAMPLES") => {
             if integer(count)? < 0 {
                 return Err(Failure::Syntax);
             }

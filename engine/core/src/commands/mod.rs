@@ -205,10 +205,10 @@ impl Command {
         self.flags.contains(&flag)
     }
 
-    /// Returns false if a request with `word_count` arguments only checks that its keys exist or
+    /// Returns false if a request with `arg_count` arguments only checks that its keys exist or
     /// overwrites them without reading.
-    pub(crate) fn needs_values(&self, word_count: usize) -> bool {
-        let is_plain_set = word_count == 3 && self.name == "set";
+    pub(crate) fn needs_values(&self, arg_count: usize) -> bool {
+        let is_plain_set = arg_count == 3 && self.name == "set";
         !is_plain_set && !matches!(self.run, Run::Each(Each::Count(_) | Each::Set))
     }
 
@@ -231,10 +231,10 @@ impl Command {
     }
 
     /// Returns the kind and names of the channels or patterns in a publish or subscribe request.
-    pub fn channels_of<'a, 'w>(&self, words: &'a [&'w [u8]]) -> (TopicKind, &'a [&'w [u8]]) {
+    pub fn channels_of<'a, 'w>(&self, args: &'a [&'w [u8]]) -> (TopicKind, &'a [&'w [u8]]) {
         match self.run {
-            Run::Publish(kind) => (kind, words.get(1..2).unwrap_or_default()),
-            Run::Subscribe { begins: true, kind } => (kind, words.get(1..).unwrap_or_default()),
+            Run::Publish(kind) => (kind, args.get(1..2).unwrap_or_default()),
+            Run::Subscribe { begins: true, kind } => (kind, args.get(1..).unwrap_or_default()),
             _ => (TopicKind::Channel, &[]),
         }
     }
@@ -263,9 +263,9 @@ impl Command {
 
     /// Returns the arguments with which a single-key part is forwarded: the command name, followed
     /// by the part's own arguments.
-    pub(crate) fn words_of_part<'w>(&self, words: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
-        let arguments = if matches!(self.run, Run::Each(_)) { &words[1..] } else { words };
-        words[..1].iter().chain(arguments).copied().collect()
+    pub(crate) fn args_of_part<'w>(&self, args: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
+        let arguments = if matches!(self.run, Run::Each(_)) { &args[1..] } else { args };
+        args[..1].iter().chain(arguments).copied().collect()
     }
 
     /// Returns the position of the key in the arguments of a single-key part.
@@ -290,34 +290,34 @@ impl Command {
     /// Returns true if the command may reach other cores by a different path than earlier requests
     /// did.
     #[inline]
-    pub fn may_take_another_path(&self) -> bool {
+    pub fn may_overtake(&self) -> bool {
         !matches!(self.run, Run::Key(_) | Run::Each(_) | Run::Session | Run::Container)
     }
 
     /// Returns the keys of a request.
-    pub fn keys_of<'w>(&self, words: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
+    pub fn keys_of<'w>(&self, args: &[&'w [u8]]) -> SmallVec<[&'w [u8]; 8]> {
         if self.keys.last != Keys::COUNTED {
-            return self.key_indexes(words.len()).map(|at| words[at]).collect();
+            return self.key_indexes(args.len()).map(|at| args[at]).collect();
         }
-        let count = words.get(self.keys.first - 1).and_then(|word| integer(word).ok());
+        let count = args.get(self.keys.first - 1).and_then(|word| integer(word).ok());
         let count = count.and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
-        let keys = words.iter().skip(self.keys.first).step_by(self.keys.step);
+        let keys = args.iter().skip(self.keys.first).step_by(self.keys.step);
         keys.take(count).copied().collect()
     }
 
     /// Returns the positions of the command name, the key count and the keys in a request.
-    pub fn name_and_key_places(&self, words: &[&[u8]]) -> Vec<usize> {
+    pub fn name_and_key_positions(&self, args: &[&[u8]]) -> Vec<usize> {
         let name_count = 1 + self.name.matches('|').count();
-        let mut places: Vec<usize> = (0..name_count.min(words.len())).collect();
+        let mut positions: Vec<usize> = (0..name_count.min(args.len())).collect();
         if self.keys.last == Keys::COUNTED {
-            let count = self.keys_of(words).len();
-            let keys = (self.keys.first..words.len()).step_by(self.keys.step).take(count);
-            places.extend(std::iter::once(self.keys.first - 1).chain(keys));
+            let count = self.keys_of(args).len();
+            let keys = (self.keys.first..args.len()).step_by(self.keys.step).take(count);
+            positions.extend(std::iter::once(self.keys.first - 1).chain(keys));
         } else {
-            places.extend(self.key_indexes(words.len()));
+            positions.extend(self.key_indexes(args.len()));
         }
-        places.retain(|place| *place < words.len());
-        places
+        positions.retain(|position| *position < args.len());
+        positions
     }
 
     /// Returns the positions of the keys among `argument_count` arguments. Yields nothing if an
@@ -348,7 +348,7 @@ impl Command {
         out: &mut Vec<u8>,
         protocol: Protocol,
     ) -> ReplyPart {
-        let before = out.len();
+        let start_len = out.len();
         let result = match self.run {
             Run::Key(run) => {
                 let key = Key { bytes: arguments[self.keys.first], token };
@@ -361,7 +361,7 @@ impl Command {
             }
         };
         result.unwrap_or_else(|failure| {
-            out.truncate(before);
+            out.truncate(start_len);
             if failure == Failure::Store(Error::Busy) {
                 return ReplyPart::Wait;
             }

@@ -36,10 +36,10 @@ pub const RENAME_IF_ABSENT: Move = Move { removes_source: true, replaces_target:
 /// `RENAME key newkey`
 pub(super) fn rename(
     scope: &mut TransactionScope<'_>,
-    words: &[&[u8]],
+    args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    reply_renamed(move_key(scope, words[1], words[2], RENAME)?, reply)
+    reply_renamed(move_key(scope, args[1], args[2], RENAME)?, reply)
 }
 
 /// Writes the reply of `RENAME`.
@@ -54,10 +54,10 @@ pub fn reply_renamed(moved: Moved, reply: &mut Reply<'_>) -> Result {
 /// `RENAMENX key newkey`
 pub(super) fn rename_if_absent(
     scope: &mut TransactionScope<'_>,
-    words: &[&[u8]],
+    args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    reply_renamed_if_absent(move_key(scope, words[1], words[2], RENAME_IF_ABSENT)?, reply)
+    reply_renamed_if_absent(move_key(scope, args[1], args[2], RENAME_IF_ABSENT)?, reply)
 }
 
 /// Writes the reply of `RENAMENX`.
@@ -72,22 +72,22 @@ pub fn reply_renamed_if_absent(moved: Moved, reply: &mut Reply<'_>) -> Result {
 /// `COPY source destination [DB 0] [REPLACE]`
 pub(super) fn copy(
     scope: &mut TransactionScope<'_>,
-    words: &[&[u8]],
+    args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    let moved = move_key(scope, words[1], words[2], parse_copy(words)?)?;
+    let moved = move_key(scope, args[1], args[2], parse_copy(args)?)?;
     reply.integer(i64::from(moved == Moved::Done));
     Ok(())
 }
 
 /// Parses the options of `COPY`.
-pub fn parse_copy(words: &[&[u8]]) -> Result<Move> {
-    let mut how = Move { removes_source: false, replaces_target: false };
-    let mut rest = words[3..].iter();
-    while let Some(word) = rest.next() {
-        if is_word(word, "REPLACE") {
-            how.replaces_target = true;
-        } else if is_word(word, "DB") {
+pub fn parse_copy(args: &[&[u8]]) -> Result<Move> {
+    let mut options = Move { removes_source: false, replaces_target: false };
+    let mut rest = args[3..].iter();
+    while let Some(arg) = rest.next() {
+        if is_word(arg, "REPLACE") {
+            options.replaces_target = true;
+        } else if is_word(arg, "DB") {
             if integer(rest.next().ok_or(Failure::Syntax)?)? != 0 {
                 return Err(Failure::text("ERR DB index is out of range"));
             }
@@ -95,28 +95,28 @@ pub fn parse_copy(words: &[&[u8]]) -> Result<Move> {
             return Err(Failure::Syntax);
         }
     }
-    if words[1] == words[2] {
+    if args[1] == args[2] {
         return Err(Failure::text("ERR source and destination objects are the same"));
     }
-    Ok(how)
+    Ok(options)
 }
 
 fn move_key(
     scope: &mut TransactionScope<'_>,
     source: &[u8],
     target: &[u8],
-    how: Move,
+    options: Move,
 ) -> Result<Moved> {
     let (from, to) = (scope.key(source), scope.key(target));
     let Some(record) = scope.of(from.token).read_any(from)? else { return Ok(Moved::NoSource) };
     let (value, value_type, expires_at) =
         (record.value.to_vec(), record.value_type, record.expires_at);
-    if !how.replaces_target && scope.of(to.token).has(to)? {
+    if !options.replaces_target && scope.of(to.token).has(to)? {
         return Ok(Moved::TargetExists);
     }
     if source != target {
         scope.of(to.token).write_as(to, value_type, &value, expires_at)?;
-        if how.removes_source {
+        if options.removes_source {
             scope.of(from.token).remove(from)?;
         }
     }
@@ -126,17 +126,17 @@ fn move_key(
 /// `MSETNX key value [key value ...]`
 pub(super) fn set_all_if_absent(
     scope: &mut TransactionScope<'_>,
-    words: &[&[u8]],
+    args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    if words.len().is_multiple_of(2) {
+    if args.len().is_multiple_of(2) {
         return Err(Failure::Arity("msetnx".to_owned()));
     }
-    let (pair_count, mut are_absent) = (words.len() / 2, true);
+    let (pair_count, mut are_absent) = (args.len() / 2, true);
     let mut memo = scope.take_memo();
     // The first pass checks all keys, and the second writes them.
-    scope.do_parts(&mut memo, 2 * pair_count, |scope, _, at| {
-        let pair = &words[1 + at % pair_count * 2..][..2];
+    scope.run_parts(&mut memo, 2 * pair_count, |scope, _, at| {
+        let pair = &args[1 + at % pair_count * 2..][..2];
         let key = scope.key(pair[0]);
         let shard = scope.of(key.token);
         if at < pair_count {

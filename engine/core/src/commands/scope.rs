@@ -16,7 +16,7 @@ use crate::error::Error;
 use crate::pubsub::{Entry, TopicKind, published};
 use crate::reply_to::ReplyPart;
 use crate::resp::{Protocol, Reply};
-use crate::shard::dry_run::Saved;
+use crate::shard::dry_run::Savepoint;
 use crate::shard::{Key, Shard};
 use crate::shards::Shards;
 
@@ -32,7 +32,7 @@ pub(crate) const PART_TIME: Duration = Duration::from_micros(1);
 /// The permissions of the user that runs a script.
 pub trait PermissionCheck: std::fmt::Debug + Send + Sync {
     /// Returns the reason why the user may not send this request, if any.
-    fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<String>;
+    fn refusal(&self, command: &Command, args: &[&[u8]]) -> Option<String>;
 }
 
 /// The shards on which a transaction runs.
@@ -65,7 +65,7 @@ pub struct TransactionScope<'s> {
 pub(crate) struct Memo {
     /// The number of completed parts.
     pub(crate) done_count: usize,
-    counted: i64,
+    match_count: i64,
     /// The offset at which the request's reply starts.
     reply_at: usize,
     /// The intermediate result of `BITOP`.
@@ -107,20 +107,21 @@ impl<'s> TransactionScope<'s> {
     }
 
     /// Returns an error if the replies so far exceed the size limit.
-    fn overflow(&self, reply_bytes: usize) -> Option<Failure> {
-        let (max, who) = match self.script {
+    fn size_error(&self, reply_bytes: usize) -> Option<Failure> {
+        let (max, subject) = match self.script {
             Some(_) => (SCRIPT_REPLY_BYTES_MAX, "a script's request"),
             None => (REPLY_BYTES_MAX, "a transaction"),
         };
-        let text =
-            || Failure::text(format!("ERR the reply to {who} exceeds the limit of {max} bytes"));
+        let text = || {
+            Failure::text(format!("ERR the reply to {subject} exceeds the limit of {max} bytes"))
+        };
         (reply_bytes > max).then(text)
     }
 
     /// Returns true if the user may send this request.
     #[cfg(feature = "scripts")]
-    pub(crate) fn is_permitted(&self, command: &Command, words: &[&[u8]]) -> bool {
-        self.permissions.is_none_or(|permissions| permissions.refusal(command, words).is_none())
+    pub(crate) fn is_permitted(&self, command: &Command, args: &[&[u8]]) -> bool {
+        self.permissions.is_none_or(|permissions| permissions.refusal(command, args).is_none())
     }
 
     /// Returns the size in bytes of the values that the transaction buffers until it commits.
@@ -141,30 +142,31 @@ impl<'s> TransactionScope<'s> {
     }
 
     /// Returns an error if the running script may not send this request.
-    pub(crate) fn refusal(&self, command: &Command, words: &[&[u8]]) -> Option<Failure> {
+    pub(crate) fn refusal(&self, command: &Command, args: &[&[u8]]) -> Option<Failure> {
         if self.script?.has(Flag::ReadOnly) && command.has(Flag::Write) {
             let text = "ERR Write commands are not allowed from read-only scripts.";
             return Some(Failure::text(text));
         }
-        let reason = self.permissions?.refusal(command, words)?;
+        let reason = self.permissions?.refusal(command, args)?;
         Some(Failure::text(format!("ERR ACL failure in script: {reason}")))
     }
 
     /// Runs `work` atomically. If it fails, its writes and messages are rolled back.
-    pub(crate) fn whole<T, E>(
+    pub(crate) fn atomically<T, E>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
-        let saved: SmallVec<[Saved; 2]> = match &mut self.place {
-            Place::Core(shards) => shards.iter_mut().map(Shard::save_overlay).collect(),
-            Place::Shard(shard) => smallvec::smallvec![shard.save_overlay()],
+        let saved: SmallVec<[Savepoint; 2]> = match &mut self.place {
+            Place::Core(shards) => shards.iter_mut().map(Shard::savepoint).collect(),
+            Place::Shard(shard) => smallvec::smallvec![shard.savepoint()],
         };
         let published_len = self.published.len();
         let result = work(self);
         if result.is_err() {
             self.published.truncate(published_len);
         }
-        let end = |(shard, saved): (&mut Shard, Saved)| shard.end_saved(saved, result.is_ok());
+        let end =
+            |(shard, saved): (&mut Shard, Savepoint)| shard.end_savepoint(saved, result.is_ok());
         match &mut self.place {
             Place::Core(shards) => shards.iter_mut().zip(saved).for_each(end),
             Place::Shard(shard) => saved.into_iter().for_each(|saved| end((&mut **shard, saved))),
@@ -226,7 +228,7 @@ impl<'s> TransactionScope<'s> {
     }
 
     /// Saves the progress that [`TransactionScope::take_memo`] returns in the next step.
-    pub(crate) fn keep_memo(&mut self, memo: Memo) {
+    pub(crate) fn save_memo(&mut self, memo: Memo) {
         if self.script.is_none() {
             self.memo = memo;
         }
@@ -239,7 +241,7 @@ impl<'s> TransactionScope<'s> {
     ///
     /// Returns the errors of `part`. After [`Error::Busy`], the request is retried and resumes at
     /// the same position.
-    pub(crate) fn do_parts(
+    pub(crate) fn run_parts(
         &mut self,
         memo: &mut Memo,
         count: usize,
@@ -255,17 +257,17 @@ impl<'s> TransactionScope<'s> {
                 return Err(Failure::text("ERR the script exceeded its time limit"));
             }
             let must_pause = memo.done_count > first && self.must_pause();
-            let done = match must_pause {
+            let outcome = match must_pause {
                 true => Err(Failure::Store(Error::Busy)),
                 false => part(self, memo, memo.done_count),
             };
             self.effort().add_time(PART_TIME);
-            match done {
+            match outcome {
                 Ok(true) => memo.done_count += 1,
                 Ok(false) => return Ok(()),
                 Err(failure) => {
                     if failure == Failure::Store(Error::Busy) {
-                        self.keep_memo(std::mem::take(memo));
+                        self.save_memo(std::mem::take(memo));
                     }
                     return Err(failure);
                 }
@@ -296,36 +298,36 @@ impl<'s> TransactionScope<'s> {
 /// [`Error::Busy`] if the transaction must be retried.
 pub(crate) fn run_request(
     command: &'static Command,
-    words: &[&[u8]],
+    args: &[&[u8]],
     scope: &mut TransactionScope<'_>,
     protocol: Protocol,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
-    let before = out.len();
-    if let Some(refusal) = scope.refusal(command, words).or_else(|| scope.overflow(before)) {
+    let start_len = out.len();
+    if let Some(refusal) = scope.refusal(command, args).or_else(|| scope.size_error(start_len)) {
         Reply::new(out, protocol).error(refusal);
         return Ok(());
     }
     match command.run {
         Run::Key(_) => {
-            let token = scope.key(words[command.keys.first]).token;
-            run_part(command, scope, token, words, protocol, out)?;
+            let token = scope.key(args[command.keys.first]).token;
+            run_part(command, scope, token, args, protocol, out)?;
         }
-        Run::Each(each) => return run_each(command, each, words, scope, protocol, out),
+        Run::Each(each) => return run_each(command, each, args, scope, protocol, out),
         Run::MultiKey(run) => {
-            let outer = scope.script;
-            scope.script = if command.is_script() { Some(command) } else { outer };
-            let result = run(scope, words, &mut Reply::new(out, protocol));
-            scope.script = outer;
+            let outer_script = scope.script;
+            scope.script = if command.is_script() { Some(command) } else { outer_script };
+            let result = run(scope, args, &mut Reply::new(out, protocol));
+            scope.script = outer_script;
             if let Err(failure) = result {
-                out.truncate(before);
+                out.truncate(start_len);
                 if failure == Failure::Store(Error::Busy) {
                     return Err(Error::Busy);
                 }
                 Reply::new(out, protocol).error(failure);
             }
         }
-        Run::Publish(kind) => match scope.publish(kind, words[1], words[2]) {
+        Run::Publish(kind) => match scope.publish(kind, args[1], args[2]) {
             Ok(count) => Reply::new(out, protocol).integer(count.try_into().unwrap_or(i64::MAX)),
             Err(failure) => Reply::new(out, protocol).error(failure),
         },
@@ -339,18 +341,18 @@ fn run_part(
     command: &Command,
     scope: &mut TransactionScope<'_>,
     token: Token,
-    words: &[&[u8]],
+    args: &[&[u8]],
     protocol: Protocol,
     out: &mut Vec<u8>,
 ) -> Result<ReplyPart, Error> {
-    let before = out.len();
-    let part = command.run_part(scope.of(token), token, words, out, protocol);
+    let start_len = out.len();
+    let part = command.run_part(scope.of(token), token, args, out, protocol);
     if part == ReplyPart::Wait {
         return Err(Error::Busy);
     }
     if part == ReplyPart::Failed {
-        let failure = text(&out[before..]);
-        out.truncate(before);
+        let failure = text(&out[start_len..]);
+        out.truncate(start_len);
         Reply::new(out, protocol).error(failure);
     }
     Ok(part)
@@ -359,45 +361,45 @@ fn run_part(
 fn run_each(
     command: &'static Command,
     each: Each,
-    words: &[&[u8]],
+    args: &[&[u8]],
     scope: &mut TransactionScope<'_>,
     protocol: Protocol,
     out: &mut Vec<u8>,
 ) -> Result<(), Error> {
-    if matches!(each, Each::Set) && words.len().is_multiple_of(2) {
+    if matches!(each, Each::Set) && args.len().is_multiple_of(2) {
         Reply::new(out, protocol).error(Failure::Arity(command.name.to_owned()));
         return Ok(());
     }
     let step = command.keys.step;
-    let (key_count, mut memo) = ((words.len() - 1) / step, scope.take_memo());
+    let (key_count, mut memo) = ((args.len() - 1) / step, scope.take_memo());
     if memo.done_count == 0 {
         memo.reply_at = out.len();
         if matches!(each, Each::Values) {
             Reply::new(out, protocol).array(key_count);
         }
     }
-    let done = scope.do_parts(&mut memo, key_count, |scope, memo, at| {
-        if let Some(overflow) = scope.overflow(out.len()) {
-            return Err(overflow);
+    let outcome = scope.run_parts(&mut memo, key_count, |scope, memo, at| {
+        if let Some(size_error) = scope.size_error(out.len()) {
+            return Err(size_error);
         }
-        let words = &words[1 + at * step..][..step];
-        let token = scope.key(words[0]).token;
-        match run_part(command, scope, token, words, protocol, out)? {
-            ReplyPart::Count(counts) => memo.counted += i64::from(counts),
+        let args = &args[1 + at * step..][..step];
+        let token = scope.key(args[0]).token;
+        match run_part(command, scope, token, args, protocol, out)? {
+            ReplyPart::Count(counts) => memo.match_count += i64::from(counts),
             // One key failed, so the remaining keys of this request are skipped.
             ReplyPart::Failed if !matches!(each, Each::Values) => return Ok(false),
             _ => {}
         }
         Ok(true)
     });
-    match (done, each) {
+    match (outcome, each) {
         (Err(Failure::Store(Error::Busy)), _) => return Err(Error::Busy),
         (Err(failure), _) => {
             out.truncate(memo.reply_at);
             Reply::new(out, protocol).error(failure);
         }
         (Ok(()), _) if memo.done_count < key_count => {}
-        (Ok(()), Each::Count(_)) => Reply::new(out, protocol).integer(memo.counted),
+        (Ok(()), Each::Count(_)) => Reply::new(out, protocol).integer(memo.match_count),
         (Ok(()), Each::Set) => Reply::new(out, protocol).ok(),
         (Ok(()), Each::Values) => {}
     }

@@ -26,16 +26,16 @@ pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
 #[derive(Default)]
 struct SetArguments<'a> {
     only_if: Option<OnlyIf<'a>>,
-    wants_old: bool,
+    returns_old: bool,
     expiry: SetExpiry,
 }
 
 impl SetArguments<'_> {
     /// Returns true if the options need the key's record and not just its existence.
     fn needs_record(&self) -> bool {
-        self.wants_old
+        self.returns_old
             || self.expiry == SetExpiry::Keep
-            || self.only_if.is_some_and(|only_if| !only_if.is_about_presence())
+            || self.only_if.is_some_and(|only_if| !only_if.checks_existence_only())
     }
 }
 
@@ -57,14 +57,14 @@ pub(super) enum Unit {
 }
 
 impl Unit {
-    pub(super) fn of_option(word: &[u8]) -> Option<Self> {
+    pub(super) fn of_option(arg: &[u8]) -> Option<Self> {
         let units = [
             ("EX", Self::Seconds),
             ("PX", Self::Millis),
             ("EXAT", Self::SecondsAt),
             ("PXAT", Self::MillisAt),
         ];
-        units.into_iter().find(|(name, _)| is_word(word, name)).map(|(_, unit)| unit)
+        units.into_iter().find(|(name, _)| is_word(arg, name)).map(|(_, unit)| unit)
     }
 
     /// Converts `amount` to an absolute time, which may be before `now`. Returns `None` on
@@ -100,23 +100,23 @@ pub(super) fn positive_time(
 fn parse_set<'a>(arguments: &[&'a [u8]], now: WallTime) -> Result<SetArguments<'a>> {
     let mut parsed = SetArguments::default();
     let mut rest = arguments.iter().copied();
-    while let Some(word) = rest.next() {
-        let only_if = OnlyIf::parse(word, &mut rest)?;
+    while let Some(arg) = rest.next() {
+        let only_if = OnlyIf::parse(arg, &mut rest)?;
         if only_if.is_some() {
             if parsed.only_if.is_some() {
                 return Err(Failure::Syntax);
             }
             parsed.only_if = only_if;
-        } else if is_word(word, "GET") {
-            parsed.wants_old = true;
+        } else if is_word(arg, "GET") {
+            parsed.returns_old = true;
         } else {
             if parsed.expiry != SetExpiry::Never {
                 return Err(Failure::Syntax);
             }
-            parsed.expiry = if is_word(word, "KEEPTTL") {
+            parsed.expiry = if is_word(arg, "KEEPTTL") {
                 SetExpiry::Keep
             } else {
-                let unit = Unit::of_option(word).ok_or(Failure::Syntax)?;
+                let unit = Unit::of_option(arg).ok_or(Failure::Syntax)?;
                 let amount = rest.next().ok_or(Failure::Syntax)?;
                 SetExpiry::At(positive_time(unit, amount, now, "set")?)
             };
@@ -127,11 +127,11 @@ fn parse_set<'a>(arguments: &[&'a [u8]], now: WallTime) -> Result<SetArguments<'
 
 /// Returns how a `SET` request accesses its key. `GET` and value conditions reveal information
 /// about the value.
-pub(super) fn set_use(words: &[&[u8]]) -> InOrder {
-    let shows = |word: &&[u8]| {
-        ["GET", "IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|name| is_word(word, name))
+pub(super) fn set_use(args: &[&[u8]]) -> InOrder {
+    let reveals_value = |arg: &&[u8]| {
+        ["GET", "IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|name| is_word(arg, name))
     };
-    if words.iter().skip(3).any(shows) { UPDATES } else { SETS }
+    if args.iter().skip(3).any(reveals_value) { UPDATES } else { SETS }
 }
 
 /// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [GET]
@@ -149,14 +149,14 @@ pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
         SetExpiry::At(instant) => Some(instant),
     };
     let holds = if options.needs_record() {
-        let is_shown =
-            options.wants_old || options.only_if.is_some_and(|it| !it.is_about_presence());
+        let reads_value =
+            options.returns_old || options.only_if.is_some_and(|it| !it.checks_existence_only());
         let current =
-            if is_shown { call.shard.read(call.key)? } else { call.shard.read_any(call.key)? };
+            if reads_value { call.shard.read(call.key)? } else { call.shard.read_any(call.key)? };
         if options.expiry == SetExpiry::Keep {
             expires_at = current.and_then(|record| record.expires_at);
         }
-        if options.wants_old {
+        if options.returns_old {
             match current {
                 Some(record) => call.reply.bulk(record.value),
                 None => call.reply.null(),
@@ -172,7 +172,7 @@ pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
     if holds {
         call.shard.write_or_remove(call.key, value, expires_at)?;
     }
-    match (options.wants_old, holds) {
+    match (options.returns_old, holds) {
         (true, _) => {}
         (false, true) => call.reply.ok(),
         (false, false) => call.reply.null(),
@@ -192,15 +192,15 @@ pub(super) fn set_if_absent(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `SETEX key seconds value`
 pub(super) fn set_seconds(call: &mut KeyCall<'_, '_>) -> Result {
-    set_for(call, Unit::Seconds, "setex")
+    set_with_ttl(call, Unit::Seconds, "setex")
 }
 
 /// `PSETEX key milliseconds value`
 pub(super) fn set_millis(call: &mut KeyCall<'_, '_>) -> Result {
-    set_for(call, Unit::Millis, "psetex")
+    set_with_ttl(call, Unit::Millis, "psetex")
 }
 
-fn set_for(call: &mut KeyCall<'_, '_>, unit: Unit, name: &str) -> Result {
+fn set_with_ttl(call: &mut KeyCall<'_, '_>, unit: Unit, name: &str) -> Result {
     let instant = positive_time(unit, call.arguments[2], call.shard.now(), name)?;
     call.shard.write(call.key, call.arguments[3], Some(instant))?;
     call.reply.ok();
@@ -226,9 +226,9 @@ pub(super) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
     let expires_at = match call.arguments[2..] {
         [] => None,
-        [word] if is_word(word, "PERSIST") => Some(None),
-        [word, amount] => {
-            let unit = Unit::of_option(word).ok_or(Failure::Syntax)?;
+        [arg] if is_word(arg, "PERSIST") => Some(None),
+        [arg, amount] => {
+            let unit = Unit::of_option(arg).ok_or(Failure::Syntax)?;
             Some(Some(positive_time(unit, amount, now, "getex")?))
         }
         _ => return Err(Failure::Syntax),
@@ -272,9 +272,9 @@ fn slice(value: &[u8], start: i64, end: i64) -> &[u8] {
     if start < 0 && end < 0 && start > end {
         return &[];
     }
-    let from_start = |index: i64| if index < 0 { (len + index).max(0) } else { index };
+    let to_absolute = |index: i64| if index < 0 { (len + index).max(0) } else { index };
     // Clamp the positions to the first and last byte.
-    let (start, end) = (from_start(start), from_start(end).min(len - 1));
+    let (start, end) = (to_absolute(start), to_absolute(end).min(len - 1));
     if start > end {
         return &[];
     }

@@ -37,10 +37,10 @@ impl TimeLimit {
         if now < self.check_at.get() {
             return false;
         }
-        let taken = clock.cpu_time();
-        let deadline = self.deadline.get().unwrap_or_else(|| taken + self.time_max - UNMEASURED);
+        let cpu_now = clock.cpu_time();
+        let deadline = self.deadline.get().unwrap_or_else(|| cpu_now + self.time_max - UNMEASURED);
         self.deadline.set(Some(deadline));
-        self.check_at.set(now + deadline.saturating_sub(taken));
-        taken >= deadline
+        self.check_at.set(now + deadline.saturating_sub(cpu_now));
+        cpu_now >= deadline
     }
 }

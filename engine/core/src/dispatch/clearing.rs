@@ -11,14 +11,14 @@ use crate::shards::Shards;
 use crate::wait::Wait;
 
 /// Delay before retrying to clear a store whose disk was full.
-const FULL_RETRY: Duration = Duration::from_millis(500);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The progress of the flush on this core.
 #[derive(Debug, Default)]
 pub(super) struct Clearing {
-    /// All records up to this version must be removed. Those up to `done` already have been.
-    wanted: Version,
-    done: Version,
+    /// All records up to this version must be removed. Those up to `completed` already have been.
+    target: Version,
+    completed: Version,
     /// The ticket with which the flush waits for space in a write-ahead log.
     wait: Option<Wait>,
     /// When to retry after a disk was full.
@@ -27,7 +27,7 @@ pub(super) struct Clearing {
 
 impl Clearing {
     pub(super) fn is_done(&self) -> bool {
-        self.done >= self.wanted
+        self.completed >= self.target
     }
 
     pub(super) const fn due_at(&self) -> Option<Instant> {
@@ -35,13 +35,13 @@ impl Clearing {
     }
 
     pub(super) fn has_cleared(&self, version: Version) -> bool {
-        self.done >= version
+        self.completed >= version
     }
 }
 
 impl Replication {
     pub(super) fn clear_through(&mut self, now: Now, shards: &mut Shards, version: Version) {
-        self.clearing.wanted = self.clearing.wanted.max(version);
+        self.clearing.target = self.clearing.target.max(version);
         if self.clearing.wait.is_none() {
             self.clear(now, shards);
         }
@@ -66,24 +66,24 @@ impl Replication {
 
     fn clear(&mut self, now: Now, shards: &mut Shards) {
         self.clearing.retry_at = None;
-        let wanted = self.clearing.wanted;
-        let cleared = shards.iter_mut().try_for_each(|shard| shard.clear_through(wanted));
+        let target = self.clearing.target;
+        let cleared = shards.iter_mut().try_for_each(|shard| shard.clear_through(target));
         match cleared {
             Ok(()) => {
                 // There is no need to wait for durability. After a crash, the flush is either
                 // replayed from the log or repeated.
                 shards.take_holds();
-                self.clearing.done = wanted;
+                self.clearing.completed = target;
             }
             Err(Error::Busy) => self.clearing.wait = shards.take_waits().pop(),
             Err(Error::DiskFull) => {
-                self.clearing.retry_at = Some(now.at + FULL_RETRY);
-                shards.forget_waits();
+                self.clearing.retry_at = Some(now.at + DISK_FULL_RETRY_DELAY);
+                shards.discard_waits();
             }
             // The store accepts no more writes, so the core continues to serve no keys.
             Err(error) => {
                 tracing::error!(%error, "cannot clear a shard after a flush; this core will serve no keys");
-                shards.forget_waits();
+                shards.discard_waits();
             }
         }
     }

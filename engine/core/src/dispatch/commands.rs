@@ -50,7 +50,7 @@ pub struct Lookups {
 }
 
 impl Lookups {
-    fn note(&mut self, is_hit: bool) {
+    fn record_lookup(&mut self, is_hit: bool) {
         self.hit_count += u64::from(is_hit);
         self.miss_count += u64::from(!is_hit);
     }
@@ -72,7 +72,7 @@ pub(super) enum ReplicatedRequest {
 
 /// The kind of coordinator operation that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum OperationStep {
     /// Fetches the record, from which the reply is then computed.
     Read,
     /// Replicates the write of a request that has already run. Its reply is held.
@@ -84,19 +84,19 @@ enum Step {
 /// A request whose coordinator operation is in flight.
 pub(super) struct PendingRequest {
     request: ReplicatedRequest,
-    step: Step,
+    step: OperationStep,
     level: Level,
 }
 
 impl PendingRequest {
     fn read_sequence(&self) -> Option<Sequence> {
-        self.request.sequence().filter(|_| self.step == Step::Read)
+        self.request.sequence().filter(|_| self.step == OperationStep::Read)
     }
 
     fn local(&self) -> LocalKind {
         if self.request.is_from_peer() {
             LocalKind::Forwarded
-        } else if self.step == Step::Write && self.level != Level::Linearizable {
+        } else if self.step == OperationStep::Write && self.level != Level::Linearizable {
             LocalKind::PlainWrite
         } else {
             LocalKind::Other
@@ -207,7 +207,7 @@ impl ReplicatedRequest {
     /// Executes the request on its shard as a dry run.
     fn run(&mut self, shards: &mut Shards, dry_run: DryRun) -> Effect {
         let token = self.token();
-        shards.of(token).begin_dry_run(dry_run);
+        shards.of(token).start_dry_run(dry_run);
         match self {
             Self::Request { request, part, out } => {
                 out.clear();
@@ -234,7 +234,7 @@ impl Replication {
             && now.wall > deadline
         {
             // The deadline passed while the request was queued here or held by another node.
-            return self.refuse_command(link, id);
+            return self.reject_command(link, id);
         }
         let bytes = request.key().len();
         if bytes > KEY_BYTES_MAX {
@@ -268,13 +268,18 @@ impl Replication {
                 }
                 return;
             }
-            (Effect::Wrote(_), _) => Step::Write,
-            (Effect::WantsRecord, Access::Read) => Step::Read,
-            (Effect::WantsRecord, Access::Write | Access::Local | Access::Any) => Step::Change,
+            (Effect::Wrote(_), _) => OperationStep::Write,
+            (Effect::NeedsRecord, Access::Read) => OperationStep::Read,
+            (Effect::NeedsRecord, Access::Write | Access::Local | Access::Any) => {
+                OperationStep::Change
+            }
         };
         let is_from_peer = request.is_from_peer();
-        let proposer =
-            if step == Step::Change && !is_local_only { self.proposer(now, token) } else { None };
+        let proposer = if step == OperationStep::Change && !is_local_only {
+            self.proposer(now, token)
+        } else {
+            None
+        };
         // A peer forwarded the request because it considers this node the preferred proposer. This
         // node must therefore propose it or relay it, but never forward it again.
         let proposer = proposer.filter(|(_, route)| !is_from_peer || *route == Route::Relay);
@@ -282,8 +287,8 @@ impl Replication {
             .and_then(|(to, route)| Some((to, route, self.encode_command(now, &request, route)?)));
         let route = forwarded.as_ref().map_or(Route::Local, |(_, route, _)| *route);
         let to = forwarded.as_ref().map(|(to, ..)| to.node);
-        let needs_consensus =
-            step == Step::Change || level == Level::Linearizable && step == Step::Write;
+        let needs_consensus = step == OperationStep::Change
+            || level == Level::Linearizable && step == OperationStep::Write;
         // The node that forwarded a request is responsible for its ordering.
         let must_wait = match route {
             Route::Local if is_from_peer => {
@@ -300,14 +305,14 @@ impl Replication {
         }
         let work = match effect {
             Effect::Wrote(draft) => OperationKind::Write(draft),
-            _ if step == Step::Change => OperationKind::Change,
+            _ if step == OperationStep::Change => OperationKind::Change,
             _ => OperationKind::Read,
         };
-        let level = if step == Step::Change { Level::Linearizable } else { level };
-        self.begin_op(now, shards, PendingRequest { request, step, level }, work);
+        let level = if step == OperationStep::Change { Level::Linearizable } else { level };
+        self.start_op(now, shards, PendingRequest { request, step, level }, work);
     }
 
-    fn begin_op(
+    fn start_op(
         &mut self,
         now: Now,
         shards: &Shards,
@@ -315,7 +320,7 @@ impl Replication {
         work: OperationKind,
     ) {
         let (key, token) = (pending.request.key(), pending.request.token());
-        self.forwarder.begin_local(token, pending.local());
+        self.forwarder.start_local(token, pending.local());
         if let Some(sequence) = pending.read_sequence() {
             self.barriers.start_read(sequence);
         }
@@ -327,8 +332,8 @@ impl Replication {
         let op =
             self.coordinator.begin(now, pending.request.client(), token, key, pending.level, work);
         self.traces.begin(now.at, SpanPart::Operation(op), pending.request.name(), key);
-        let before = self.pending.insert(op, pending);
-        assert!(before.is_none(), "an operation starts only once");
+        let previous = self.pending.insert(op, pending);
+        assert!(previous.is_none(), "an operation starts only once");
     }
 
     /// Completes a read with the record that the coordinator fetched.
@@ -340,11 +345,11 @@ impl Replication {
         record: Option<Archive>,
     ) {
         let mut pending = self.pending.remove(&op).expect("an operation completes only once");
-        assert_eq!(pending.step, Step::Read, "only reads get a record");
+        assert_eq!(pending.step, OperationStep::Read, "only reads get a record");
         self.traces.end(now.at, SpanPart::Operation(op), "done");
         let found =
             record.as_ref().map(|it| mutation::access(it).expect("a local archive is valid"));
-        self.lookups.note(found.is_some_and(|it| it.value.is_some()));
+        self.lookups.record_lookup(found.is_some_and(|it| it.value.is_some()));
         let found = found.map_or(Version::ZERO, |record| record.version);
         let version = self.coordinator.clock_mut().peek(now.wall);
         let effect = pending.request.run(shards, DryRun::known(record, version));
@@ -366,12 +371,16 @@ impl Replication {
             // The deadline of the request has passed in the meantime.
             None => Computed::Keep,
             Some(pending) => {
-                assert_eq!(pending.step, Step::Change, "only read-modify-writes are computed");
+                assert_eq!(
+                    pending.step,
+                    OperationStep::Change,
+                    "only read-modify-writes are computed"
+                );
                 match pending.request.run(shards, DryRun::known(record, version)) {
                     Effect::Wrote(draft) => Computed::Put(draft),
                     Effect::Nothing => Computed::Keep,
                     Effect::DeletedNothing => Computed::KeepDeleted,
-                    Effect::WantsRecord => unreachable!("the dry run has its record"),
+                    Effect::NeedsRecord => unreachable!("the dry run has its record"),
                 }
             }
         };
@@ -419,7 +428,7 @@ impl Replication {
         match request {
             ReplicatedRequest::Job(mut job) => {
                 job.on_version(version);
-                self.ended.push_back(CompletedRequest::Job { job, end: result });
+                self.completed.push_back(CompletedRequest::Job { job, end: result });
             }
             ReplicatedRequest::Request { request, part, out } => match result {
                 Ok(()) => self.reply(request.reply_to, part, out, version),
@@ -462,7 +471,7 @@ impl Replication {
         version: Version,
     ) {
         let ReplyTo::Peer { link, id, .. } = reply_to else {
-            return self.ended.push_back(CompletedRequest::Request { reply_to, part, bytes });
+            return self.completed.push_back(CompletedRequest::Request { reply_to, part, bytes });
         };
         let clock = self.coordinator.clock_mut().latest();
         let reply = CommandReply { id, clock, version, end, bytes: &bytes };

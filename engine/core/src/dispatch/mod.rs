@@ -69,7 +69,7 @@ use smallvec::SmallVec;
 
 use self::clearing::Clearing;
 use self::commands::PendingRequest;
-use self::node_forwarding::{Forwarder, KNOWN_AFTER};
+use self::node_forwarding::{ANNOUNCEMENT_DELAY, Forwarder};
 use self::read_barriers::ReadBarriers;
 use self::slot_cleanup::SlotCleanup;
 use self::tombstone_gc::TombstoneGc;
@@ -137,9 +137,9 @@ pub struct Replication {
     tombstone_gc: TombstoneGc,
     watermarks: Watermarks,
     /// The time of the latest event. After a pause, forwarded requests are rejected until
-    /// `refuses_until`.
+    /// `rejects_until`.
     last_at: Instant,
-    refuses_until: Instant,
+    rejects_until: Instant,
     /// When the first cluster state arrived.
     started_at: Option<Instant>,
     is_draining: bool,
@@ -155,21 +155,21 @@ pub struct Replication {
     barriers: ReadBarriers<QueuedRequest>,
     /// Coordinator outputs that have not been executed yet.
     todo: VecDeque<CoordinatorOutput>,
-    /// Requests from the coordinator to this core's local replicas. `own_replies` holds their
+    /// Requests from the coordinator to this core's local replicas. `local_replies` holds their
     /// replies.
     local: VecDeque<(PeerRequest, Archive)>,
-    own_replies: VecDeque<(Reply, Option<AlignedVec>)>,
+    local_replies: VecDeque<(Reply, Option<AlignedVec>)>,
     traces: Traces,
     /// Hit and miss counters. They are kept here, because the stores see only replica reads.
     pub lookups: Lookups,
     waiting: Account,
     outputs: VecDeque<ReplicationOutput>,
-    ended: VecDeque<CompletedRequest>,
+    completed: VecDeque<CompletedRequest>,
 }
 
 impl Replication {
-    pub(crate) fn new(parts: ReplicationSetup, shards: &Shards, waiting: Account) -> Self {
-        let ReplicationSetup { config, sync_log_bytes, seed, .. } = parts;
+    pub(crate) fn new(setup: ReplicationSetup, shards: &Shards, waiting: Account) -> Self {
+        let ReplicationSetup { config, sync_log_bytes, seed, .. } = setup;
         // New versions must exceed every version that the stores have ever used, regardless of the
         // wall clock.
         let opened_at = shards.iter().map(Shard::resume_after).max().unwrap_or_default().timestamp;
@@ -180,9 +180,9 @@ impl Replication {
             request_timeout: config.request_timeout,
             quorums: config.quorums,
             drift_max: config.drift_max,
-            interval: parts.repair_interval,
-            rate: parts.move_rate,
-            section_slots: parts.section_slots,
+            interval: setup.repair_interval,
+            rate: setup.move_rate,
+            section_slots: setup.section_slots,
         };
         let anti_entropy = AntiEntropy::new(replica_repair, shards, opened_at, seed);
         Self {
@@ -202,7 +202,7 @@ impl Replication {
             tombstone_gc: TombstoneGc::default(),
             watermarks: Watermarks::default(),
             last_at: Instant::ZERO,
-            refuses_until: Instant::ZERO,
+            rejects_until: Instant::ZERO,
             started_at: None,
             is_draining: false,
             is_sharing: false,
@@ -213,12 +213,12 @@ impl Replication {
             barriers: ReadBarriers::new(),
             todo: VecDeque::new(),
             local: VecDeque::new(),
-            own_replies: VecDeque::new(),
+            local_replies: VecDeque::new(),
             traces: Traces::default(),
             lookups: Lookups::default(),
             waiting,
             outputs: VecDeque::new(),
-            ended: VecDeque::new(),
+            completed: VecDeque::new(),
         }
     }
 
@@ -271,7 +271,7 @@ impl Replication {
     }
 
     pub(crate) fn poll_completed(&mut self) -> Option<CompletedRequest> {
-        self.ended.pop_front()
+        self.completed.pop_front()
     }
 
     /// Returns a new version for a write by the node itself.
@@ -322,14 +322,14 @@ impl Replication {
     /// timed out.
     pub fn run_iteration(&mut self, now: Now, shards: &mut Shards) -> bool {
         self.assert_drained();
-        let has_begun = !self.queued.is_empty();
+        let has_started = !self.queued.is_empty();
         let has_expired = self.expire(now, shards);
         self.retry_clearing(now, shards);
         self.advance_cleanup(now.at, shards);
         self.advance_tombstone_gc(shards);
         self.advance_watermarks(now, shards);
         self.run(now, shards);
-        has_begun || has_expired
+        has_started || has_expired
     }
 
     /// Handles expired timeouts. Returns true if a request timed out. This runs before new messages
@@ -339,30 +339,30 @@ impl Replication {
         let was_paused =
             now.at.saturating_since(self.last_at) > PAUSE_THRESHOLD && self.last_at > Instant::ZERO;
         if was_paused {
-            self.refuses_until = now.at + PAUSE_DRAIN_TIME;
+            self.rejects_until = now.at + PAUSE_DRAIN_TIME;
         }
         self.last_at = now.at;
         let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now.at);
-        let (is_late, is_forward_overdue) =
+        let (is_timed_out, is_forward_overdue) =
             (is_due(self.coordinator.poll_timeout()), is_due(self.forwarder.due_at()));
-        if is_late {
+        if is_timed_out {
             self.coordinator.handle_timeout(now);
         }
         // After a pause, the replies may be waiting in the sockets, so the peer is not avoided.
-        let is_avoided_late = is_due(self.forwarder.avoided_until());
+        let is_avoidance_over = is_due(self.forwarder.avoided_until());
         let has_avoided_changed =
-            (is_forward_overdue && !was_paused || is_avoided_late) && self.update_avoided(now);
+            (is_forward_overdue && !was_paused || is_avoidance_over) && self.update_avoided(now);
         if is_forward_overdue {
             self.abandon_forwarded(|forwarded| forwarded.until <= now.at);
         }
-        if is_late || is_forward_overdue {
+        if is_timed_out || is_forward_overdue {
             self.run(now, shards);
         }
         if has_avoided_changed {
             self.refresh_view(now);
             self.run(now, shards);
         }
-        is_late || is_forward_overdue
+        is_timed_out || is_forward_overdue
     }
 
     /// Sets the cluster state.
@@ -416,7 +416,7 @@ impl Replication {
     /// Records a frame from a peer, before its messages are handled. `remote` is the peer's clock
     /// when it sent the frame.
     pub fn on_heard(&mut self, now: Now, from: NodeId, remote: WallTime) {
-        self.is_new_until.get_or_insert(now.at + KNOWN_AFTER);
+        self.is_new_until.get_or_insert(now.at + ANNOUNCEMENT_DELAY);
         self.coordinator.on_heard(now, from, remote);
     }
 
@@ -451,13 +451,13 @@ impl Replication {
             count += batch.len() as u64;
             // The records for all messages are prefetched before the first one is handled.
             let token_key = shards.token_key();
-            let asked = batch.iter().filter_map(|message| match message {
+            let request_tokens = batch.iter().filter_map(|message| match message {
                 Message::PeerRequest(ask, mutation) => {
                     Some(replica_repair::token_of(token_key, ask, mutation))
                 }
                 Message::Reply(..) => None,
             });
-            let tokens: SmallVec<[Token; BATCH]> = asked.collect();
+            let tokens: SmallVec<[Token; BATCH]> = request_tokens.collect();
             shards.prefetch(&tokens);
             let mut tokens = tokens.into_iter();
             for message in batch.drain(..) {
@@ -468,7 +468,7 @@ impl Replication {
                             ask.kind,
                             PeerRequestKind::Mark | PeerRequestKind::ReadWatermark
                         ) {
-                            self.on_mark(from, link, ask, &mutation);
+                            self.on_watermark(from, link, ask, &mutation);
                             continue;
                         }
                         if !self.admit(now, from, link, ask, token) {
@@ -488,7 +488,7 @@ impl Replication {
                         Reply { request, kind: ReplyKind::StoredWatermark { mark }, .. },
                         _,
                     ) => {
-                        self.on_recalled(from, request, mark.into());
+                        self.on_stored_watermark(from, request, mark.into());
                     }
                     Message::Reply(reply, record) if AntiEntropy::owns_request(reply.request) => {
                         let versions = replica_repair::Versions(shards);
@@ -500,7 +500,7 @@ impl Replication {
                             SpanPart::ReplicaRequest(reply.request, from),
                             "answered",
                         );
-                        self.coordinator.on_answer(now, from, reply, record.as_ref());
+                        self.coordinator.on_reply(now, from, reply, record.as_ref());
                     }
                 }
                 self.run(now, shards);
@@ -523,33 +523,33 @@ impl Replication {
             return true;
         }
         let Some(view) = self.coordinator.view().cloned() else { return false };
-        let is_whole = |token| self.anti_entropy.is_whole(token);
-        let context = self.context(now, &view, &is_whole);
+        let is_complete = |token| self.anti_entropy.is_complete(token);
+        let context = self.context(now, &view, &is_complete);
         let shard = shards.by_index(wait.shard);
-        let before = shard.waiting_bytes();
-        let is_its = shard.on_ready(self.coordinator.clock_mut(), &context, wait, result);
-        self.waiting.replace(before, shard.waiting_bytes());
-        while let Some(answer) = shard.poll_reply() {
-            self.deliver(now, answer);
+        let previous_bytes = shard.waiting_bytes();
+        let is_handled = shard.on_ready(self.coordinator.clock_mut(), &context, wait, result);
+        self.waiting.replace(previous_bytes, shard.waiting_bytes());
+        while let Some(response) = shard.poll_reply() {
+            self.deliver(now, response);
         }
         self.run(now, shards);
-        is_its
+        is_handled
     }
 
     /// Releases the replica replies that have become durable. Call it after the stores have
     /// advanced. Returns true if there were any.
     pub(crate) fn settle(&mut self, now: Now, shards: &mut Shards) -> bool {
         self.assert_drained();
-        let mut has_answered = false;
+        let mut has_replied = false;
         for shard in shards.iter_mut() {
             shard.settle();
-            while let Some(answer) = shard.poll_reply() {
-                has_answered = true;
-                self.deliver(now, answer);
+            while let Some(response) = shard.poll_reply() {
+                has_replied = true;
+                self.deliver(now, response);
             }
         }
         self.run(now, shards);
-        has_answered
+        has_replied
     }
 
     /// Returns true if the local replicas are recovering and may be missing writes that they
@@ -575,8 +575,8 @@ impl Replication {
         let (topology, placement) = (Arc::clone(&state.topology), Arc::clone(&state.placement));
         let mut view = View::new(topology, placement, state.own);
         view.reachable.retain(|node| {
-            let is_heard = state.alive.contains(node) && !self.failing.contains(node);
-            state.own == Some(*node) || is_heard
+            let is_reachable = state.alive.contains(node) && !self.failing.contains(node);
+            state.own == Some(*node) || is_reachable
         });
         view.has_restarted = state.has_restarted;
         view.suspected.clone_from(&state.suspected);
@@ -586,13 +586,13 @@ impl Replication {
         view.serves =
             !matches!(self.replica_state(), ReplicaState::Empty | ReplicaState::Recovering);
         // Nodes that are stopping still reply to earlier requests.
-        let mut answering = view.reachable.clone();
-        answering.extend(state.stopping.difference(&self.failing));
+        let mut responsive = view.reachable.clone();
+        responsive.extend(state.stopping.difference(&self.failing));
         self.grants.on_view(now.at, &view);
         self.coordinator.on_view(now, view);
         let view = self.coordinator.view().expect("the view is set");
         self.anti_entropy.on_view(now, view);
-        self.abandon_forwarded(|forwarded| !answering.contains(&forwarded.node));
+        self.abandon_forwarded(|forwarded| !responsive.contains(&forwarded.node));
     }
 
     /// Processes all work that follows from an event.
@@ -601,8 +601,8 @@ impl Replication {
             self.coordinator.take_outputs(&mut self.todo);
             if let Some(output) = self.todo.pop_front() {
                 self.perform(now, shards, output);
-            } else if let Some((reply, record)) = self.own_replies.pop_front() {
-                self.on_own_reply(now, reply, record.as_ref());
+            } else if let Some((reply, record)) = self.local_replies.pop_front() {
+                self.on_local_reply(now, reply, record.as_ref());
             } else if let Some((ask, archive)) = self.local.pop_front() {
                 let mutation = mutation::access(&archive).expect("a local archive is valid");
                 let token = replica_repair::token_of(shards.token_key(), &ask, &mutation);
@@ -623,9 +623,9 @@ impl Replication {
                 let key = mutation::access(&mutation).expect("a local archive is valid").key;
                 // A message without a key goes to the peer's shard that this core already has a
                 // link to.
-                let any = shards.ends().map(|(first, _)| first);
-                let any = any.filter(|_| ask.kind == PeerRequestKind::Clock);
-                let token = any.unwrap_or_else(|| Slot::of(key).first());
+                let any_token = shards.ends().map(|(first, _)| first);
+                let any_token = any_token.filter(|_| ask.kind == PeerRequestKind::Clock);
+                let token = any_token.unwrap_or_else(|| Slot::of(key).first());
                 self.traces.ask(now.at, &to, ask, key);
                 let Some((kind, brief)) = brief else {
                     return self.send(&to, ask, token, &mutation);
@@ -642,9 +642,9 @@ impl Replication {
                 self.on_compute(now, shards, op, record, version);
             }
             CoordinatorOutput::Log { sequence, mutation } => {
-                let given = self.log.push(&mutation);
+                let assigned = self.log.push(&mutation);
                 assert_eq!(
-                    given.0, sequence,
+                    assigned.0, sequence,
                     "the sync log and the coordinator agree on sequence numbers"
                 );
             }
@@ -669,7 +669,7 @@ impl Replication {
         }
     }
 
-    fn on_own_reply(&mut self, now: Now, reply: Reply, record: Option<&AlignedVec>) {
+    fn on_local_reply(&mut self, now: Now, reply: Reply, record: Option<&AlignedVec>) {
         if AntiEntropy::owns_request(reply.request) {
             let clock_error = self.coordinator.clock_error(now);
             return self.anti_entropy.on_merged(now, reply, clock_error);
@@ -677,7 +677,7 @@ impl Replication {
         let Some(own) = self.state.as_ref().and_then(|state| state.own) else { return };
         let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
         self.traces.end(now.at, SpanPart::ReplicaRequest(reply.request, own), "answered");
-        self.coordinator.on_answer(now, own, reply, record.as_ref());
+        self.coordinator.on_reply(now, own, reply, record.as_ref());
     }
 
     fn assert_drained(&self) {
@@ -685,7 +685,7 @@ impl Replication {
     }
 
     fn assert_invariants(&self) {
-        assert!(self.todo.is_empty() && self.local.is_empty() && self.own_replies.is_empty());
+        assert!(self.todo.is_empty() && self.local.is_empty() && self.local_replies.is_empty());
         assert!(self.queued.is_empty(), "all queued requests have started");
     }
 }

@@ -41,7 +41,7 @@ use smallvec::SmallVec;
 use super::commands::ReplicatedRequest;
 use super::traces::SpanPart;
 use super::{Place, QueuedRequest, Replication, ReplicationOutput, place};
-use crate::commands::Command as Clients;
+use crate::commands::Command as ClientCommand;
 use crate::commands::table::command_of;
 use crate::equivalent;
 use crate::error::Error;
@@ -50,16 +50,16 @@ use crate::request::{Request, RequestHeader};
 use crate::resp::Protocol;
 use crate::shards::Shards;
 
-const UNKNOWN: &str = "the peer forwarded an unknown command";
+const UNKNOWN_COMMAND: &str = "the peer forwarded an unknown command";
 
 /// The error when it is unknown whether the other node has run the request.
-const UNANSWERED: Error = Error::Unknown { why: Why::TimedOut { answered: 0, needed: 1 } };
+const NO_REPLY: Error = Error::Unknown { why: Why::TimedOut { answered: 0, needed: 1 } };
 
 /// Allowance for the network round trip of a request and its reply.
 const ROUND_TRIP_ALLOWANCE: Duration = Duration::from_millis(150);
 
 /// Time within which all other nodes almost always learn that a node has started.
-pub(super) const KNOWN_AFTER: Duration = Duration::from_secs(1);
+pub(super) const ANNOUNCEMENT_DELAY: Duration = Duration::from_secs(1);
 
 /// Time for which nothing is forwarded to a node after a request to it timed out. Longer than a
 /// link takes to fail.
@@ -95,7 +95,7 @@ struct KeyQueue {
     /// The number of requests that this core coordinates for clients of this node.
     local_count: u32,
     /// The number of plain writes among them.
-    plain_writes: u32,
+    plain_write_count: u32,
     /// The number of requests that this core coordinates for clients of other nodes.
     peer_count: u32,
     /// The number of requests forwarded to another node.
@@ -103,7 +103,7 @@ struct KeyQueue {
     /// The node to which they were forwarded.
     forwarded_to: Option<NodeId>,
     /// The number of forwarded requests that were relayed.
-    relayed: u32,
+    relayed_count: u32,
     waiting: VecDeque<QueuedRequest>,
 }
 
@@ -165,7 +165,7 @@ impl Forwarder {
     /// those that are already queued.
     pub(super) fn must_wait(&self, token: Token, route: Route, to: Option<NodeId>) -> bool {
         self.queues.get(&token).is_some_and(|queue| {
-            let others = match route {
+            let conflict_count = match route {
                 Route::Local => queue.forwarded_count,
                 Route::Forward if queue.forwarded_to != to => {
                     queue.local_count + queue.forwarded_count
@@ -173,7 +173,7 @@ impl Forwarder {
                 Route::Forward => queue.local_count,
                 Route::Relay => queue.local_count + queue.peer_count,
             };
-            others > 0 || !queue.waiting.is_empty()
+            conflict_count > 0 || !queue.waiting.is_empty()
         })
     }
 
@@ -182,7 +182,9 @@ impl Forwarder {
     pub(super) fn must_peer_request_wait(&self, token: Token) -> bool {
         let is_peer_request = |it: &QueuedRequest| it.request.is_from_peer();
         let queue = self.queues.get(&token);
-        queue.is_some_and(|queue| queue.relayed > 0 || queue.waiting.iter().any(is_peer_request))
+        queue.is_some_and(|queue| {
+            queue.relayed_count > 0 || queue.waiting.iter().any(is_peer_request)
+        })
     }
 
     pub(super) fn wait(&mut self, token: Token, queued: QueuedRequest) {
@@ -190,21 +192,21 @@ impl Forwarder {
     }
 
     /// Counts a request that starts locally.
-    pub(super) fn begin_local(&mut self, token: Token, local: LocalKind) {
+    pub(super) fn start_local(&mut self, token: Token, local: LocalKind) {
         let queue = self.queues.entry(token).or_default();
         *queue.counter_for(local) += 1;
-        queue.plain_writes += u32::from(local == LocalKind::PlainWrite);
+        queue.plain_write_count += u32::from(local == LocalKind::PlainWrite);
     }
 
     pub(super) fn has_plain_writes(&self, token: Token) -> bool {
-        self.queues.get(&token).is_some_and(|queue| queue.plain_writes > 0)
+        self.queues.get(&token).is_some_and(|queue| queue.plain_write_count > 0)
     }
 
     /// Counts the completion of a local request. Returns the requests that it unblocks.
     #[must_use]
     pub(super) fn end_local(&mut self, token: Token, local: LocalKind) -> VecDeque<QueuedRequest> {
         let queue = self.queues.get_mut(&token).expect("the key has a queue");
-        queue.plain_writes -= u32::from(local == LocalKind::PlainWrite);
+        queue.plain_write_count -= u32::from(local == LocalKind::PlainWrite);
         let count = queue.counter_for(local);
         assert!(*count > 0, "a completed local request was counted at its start");
         *count -= 1;
@@ -218,8 +220,11 @@ impl Forwarder {
             "a completed forwarded request was counted at its start"
         );
         queue.forwarded_count -= 1;
-        queue.relayed -= u32::from(is_relayed);
-        assert!(queue.relayed <= queue.forwarded_count, "relayed requests count as forwarded");
+        queue.relayed_count -= u32::from(is_relayed);
+        assert!(
+            queue.relayed_count <= queue.forwarded_count,
+            "relayed requests count as forwarded"
+        );
         self.end(token)
     }
 
@@ -294,7 +299,7 @@ impl Replication {
                 let words: SmallVec<[&[u8]; 8]> = words.iter().map(Vec::as_slice).collect();
                 let command = command_of(words[0], || None)
                     .expect("an equivalent command is in the command table");
-                encode(equivalent::PROTOCOL, command.words_of_part(&words))
+                encode(equivalent::PROTOCOL, command.args_of_part(&words))
             }
         })
     }
@@ -325,7 +330,7 @@ impl Replication {
         let queue = self.forwarder.queues.entry(token).or_default();
         queue.forwarded_count += 1;
         queue.forwarded_to = Some(to.node);
-        queue.relayed += u32::from(is_relayed);
+        queue.relayed_count += u32::from(is_relayed);
         self.outputs.push_back(ReplicationOutput::Command { to, id, entry });
     }
 
@@ -366,16 +371,16 @@ impl Replication {
             let Command { id, deadline, protocol, is_relayed, words } = Command::take(&mut rest)?;
             let protocol = if protocol == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
             let (name, arguments) = words.split_first().expect("a command has a name");
-            let command = command_called(name).ok_or(UNKNOWN)?;
+            let command = find_command(name).ok_or(UNKNOWN_COMMAND)?;
             if !command.can_be_forwarded(arguments.len()) {
-                return Err(UNKNOWN);
+                return Err(UNKNOWN_COMMAND);
             }
             let token = shards.token_key().token(arguments[command.key_of_part()]);
             if !shards.owns(token) {
                 return Err("the peer forwarded a command for a key of another core");
             }
-            if now.wall > deadline || now.at < self.refuses_until {
-                self.refuse_command(link, id);
+            if now.wall > deadline || now.at < self.rejects_until {
+                self.reject_command(link, id);
                 continue;
             }
             let reply_to = ReplyTo::Peer { link, id, deadline };
@@ -395,7 +400,7 @@ impl Replication {
     }
 
     /// Notifies a peer that its request has not started and never will.
-    pub(super) fn refuse_command(&mut self, link: LinkId, id: u64) {
+    pub(super) fn reject_command(&mut self, link: LinkId, id: u64) {
         let clock = self.coordinator.clock_mut().latest();
         let (version, end) = (Version::ZERO, End::NotStarted);
         let entry = CommandReply { id, clock, version, end, bytes: &[] }.encode();
@@ -451,15 +456,16 @@ impl Replication {
         Ok(count)
     }
 
-    /// Completes the forwarded requests that match `is_over` with an unknown outcome.
-    pub(super) fn abandon_forwarded(&mut self, is_over: impl Fn(&ForwardedRequest) -> bool) {
+    /// Completes the forwarded requests that match `should_abandon` with an unknown outcome.
+    pub(super) fn abandon_forwarded(&mut self, should_abandon: impl Fn(&ForwardedRequest) -> bool) {
         let forwarded = &self.forwarder.forwarded;
-        let ids: Vec<u64> = forwarded.iter().filter(|it| is_over(it.1)).map(|it| *it.0).collect();
+        let ids: Vec<u64> =
+            forwarded.iter().filter(|it| should_abandon(it.1)).map(|it| *it.0).collect();
         for id in ids {
             let forwarded =
                 self.forwarder.forwarded.remove(&id).expect("the request was forwarded");
             let token = forwarded.request.token();
-            self.finish(forwarded.request, Err(UNANSWERED), Version::ZERO);
+            self.finish(forwarded.request, Err(NO_REPLY), Version::ZERO);
             self.complete_forwarded(token, forwarded.is_relayed);
         }
     }
@@ -468,13 +474,13 @@ impl Replication {
     /// ended. Returns true if the set of avoided nodes changed.
     pub(super) fn update_avoided(&mut self, now: Now) -> bool {
         let Forwarder { avoided, forwarded, .. } = &mut self.forwarder;
-        let before = avoided.len();
+        let previous_len = avoided.len();
         avoided.retain(|_, until| *until > now.at);
-        let has_ended = avoided.len() < before;
-        let silent = forwarded.values().take_while(|forwarded| forwarded.until <= now.at);
+        let has_expired = avoided.len() < previous_len;
+        let timed_out = forwarded.values().take_while(|forwarded| forwarded.until <= now.at);
         let until = now.at + AVOIDANCE_PERIOD;
-        let new_count = silent.filter(|it| avoided.insert(it.node, until).is_none()).count();
-        has_ended || new_count > 0
+        let new_count = timed_out.filter(|it| avoided.insert(it.node, until).is_none()).count();
+        has_expired || new_count > 0
     }
 
     /// Passes a peer's reply on to the sender of the request.
@@ -491,8 +497,8 @@ impl Replication {
                 self.send_reply(request.reply_to, part, end, bytes.to_vec(), version);
             }
             ReplicatedRequest::Job(mut job) => {
-                let is_done = equivalent::value_of(&part, bytes).is_some_and(|it| job.replied(it));
-                let end = if is_done { Ok(()) } else { Err(UNANSWERED) };
+                let is_valid = equivalent::value_of(&part, bytes).is_some_and(|it| job.replied(it));
+                let end = if is_valid { Ok(()) } else { Err(NO_REPLY) };
                 self.finish(ReplicatedRequest::Job(job), end, version);
             }
         }
@@ -505,8 +511,8 @@ impl Replication {
 }
 
 /// Returns the command with this name, which may have the form `container|subcommand`.
-fn command_called(name: &[u8]) -> Option<&'static Clients> {
-    let word_end = name.iter().position(|byte| *byte == b'|').unwrap_or(name.len());
-    let command = command_of(&name[..word_end], || name.get(word_end + 1..));
+fn find_command(name: &[u8]) -> Option<&'static ClientCommand> {
+    let separator = name.iter().position(|byte| *byte == b'|').unwrap_or(name.len());
+    let command = command_of(&name[..separator], || name.get(separator + 1..));
     command.filter(|command| command.name.as_bytes().eq_ignore_ascii_case(name))
 }

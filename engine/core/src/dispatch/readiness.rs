@@ -39,8 +39,8 @@ impl Replication {
         };
         let mut reasons = Vec::new();
         if self.is_recovering() {
-            let (whole_count, count) = self.whole_count();
-            reasons.push(Unready::Recovering(count - whole_count, count));
+            let (complete_count, count) = self.complete_count();
+            reasons.push(Unready::Recovering(count - complete_count, count));
         }
         match self.watermarks.effective_state(state.replica_state) {
             ReplicaState::Serving | ReplicaState::Recovering => {}
@@ -52,9 +52,10 @@ impl Replication {
             reasons.push(Unready::Clearing);
         }
         reasons.extend(self.coordinator.clock_error(now).map(Unready::Clocks));
-        let (heard, least) = (self.heard(), state.topology.copies_min());
+        let (heard, replicas_min) = (self.heard(), state.topology.copies_min());
         let is_served = |token: Token| {
-            self.quorums.are_met(state.placement.set(token), least, |node| heard.contains(&node))
+            self.quorums
+                .are_met(state.placement.set(token), replicas_min, |node| heard.contains(&node))
         };
         let runs = shards.ends().into_iter().flat_map(|own| state.placement.runs(own.0, own.1));
         let unserved = runs.filter(|(token, _)| !is_served(*token)).map(|(_, count)| count).sum();

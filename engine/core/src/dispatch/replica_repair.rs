@@ -64,10 +64,10 @@ impl Replication {
         while let Some(output) = self.anti_entropy.poll_output() {
             has_work = true;
             match output {
-                AntiEntropyOutput::PeerRequest { to, token, ask, question } => {
+                AntiEntropyOutput::PeerRequest { to, token, ask, query } => {
                     let to = self.state.as_ref().and_then(|state| place(state, to, token));
                     let ask =
-                        to.map(|to| ReplicationOutput::PeerRequest { to, ask, mutation: question });
+                        to.map(|to| ReplicationOutput::PeerRequest { to, ask, mutation: query });
                     self.outputs.extend(ask);
                 }
                 AntiEntropyOutput::Merge { ask, record } => self.local.push_back((ask, record)),
@@ -76,14 +76,14 @@ impl Replication {
                 AntiEntropyOutput::CaughtUp { .. }
                 | AntiEntropyOutput::Settled(..)
                 | AntiEntropyOutput::Filled(_)
-                    if !self.has_forgotten(shards) => {}
+                    if !self.are_removals_durable(shards) => {}
                 AntiEntropyOutput::CaughtUp { unverified_count } => {
                     self.outputs.push_back(ReplicationOutput::CaughtUp { unverified_count });
                 }
                 AntiEntropyOutput::Settled(round, floor) => {
                     self.report_when_durable(now, shards, round, floor);
                 }
-                AntiEntropyOutput::Forget(token, version) => self.forget_deleted(token, version),
+                AntiEntropyOutput::Forget(token, version) => self.schedule_removal(token, version),
                 AntiEntropyOutput::Filled(filled) => {
                     self.outputs.push_back(ReplicationOutput::Filled(filled));
                 }
@@ -108,7 +108,7 @@ impl Replication {
     }
 
     /// Returns how many of the core's slot ranges are complete, and the total number of ranges.
-    pub fn whole_count(&self) -> (usize, usize) {
-        self.anti_entropy.whole_count()
+    pub fn complete_count(&self) -> (usize, usize) {
+        self.anti_entropy.complete_count()
     }
 }

@@ -37,7 +37,7 @@ impl Replication {
         &self,
         now: Now,
         view: &'a View,
-        is_whole: &'a dyn Fn(Token) -> bool,
+        is_complete: &'a dyn Fn(Token) -> bool,
     ) -> Context<'a> {
         let replica_state = self.replica_state();
         // Derived from the monotonic clock, so that it follows steps of the wall clock.
@@ -45,7 +45,7 @@ impl Replication {
             ReplicaState::Serving => WallTime::EPOCH,
             _ => now.wall - now.at.saturating_since(self.started_at.unwrap_or(now.at)),
         };
-        Context { view, replica_state, is_whole, wall: now.wall, started }
+        Context { view, replica_state, is_complete, wall: now.wall, started }
     }
 
     /// Passes a message to one of this core's replicas.
@@ -59,35 +59,35 @@ impl Replication {
         mutation: &Mutation<'_>,
     ) {
         // Any shard can serve a message without a key.
-        let any =
+        let any_token =
             shards.ends().map(|(first, _)| first).filter(|_| ask.kind == PeerRequestKind::Clock);
-        let token = any.unwrap_or(token);
+        let token = any_token.unwrap_or(token);
         if !shards.owns(token) {
             // The peer assumes a different shard count until it receives the new topology.
             return;
         }
         let Some(view) = self.coordinator.view().cloned() else { return };
-        let is_whole = |token| self.anti_entropy.is_whole(token);
-        let context = self.context(now, &view, &is_whole);
+        let is_complete = |token| self.anti_entropy.is_complete(token);
+        let context = self.context(now, &view, &is_complete);
         let shard = shards.of(token);
-        let before = shard.waiting_bytes();
+        let previous_bytes = shard.waiting_bytes();
         shard.ask(self.coordinator.clock_mut(), &context, source, token, ask, mutation);
-        self.waiting.replace(before, shard.waiting_bytes());
-        while let Some(answer) = shard.poll_reply() {
-            self.deliver(now, answer);
+        self.waiting.replace(previous_bytes, shard.waiting_bytes());
+        while let Some(response) = shard.poll_reply() {
+            self.deliver(now, response);
         }
     }
 
     /// Passes a replica's reply to its coordinator.
-    pub(super) fn deliver(&mut self, now: Now, answer: Response<Source>) {
-        let Response { source, token, mut reply, record } = answer;
+    pub(super) fn deliver(&mut self, now: Now, response: Response<Source>) {
+        let Response { source, token, mut reply, record } = response;
         reply.lease = self.grants.lease_for(now.at, token, reply.kind);
         match source {
             Source::Link(link) => {
                 self.traces.end(now.at, SpanPart::Served(reply.request, link), "answered");
                 self.outputs.push_back(ReplicationOutput::Response { link, reply, record });
             }
-            Source::Own => self.own_replies.push_back((reply, record)),
+            Source::Own => self.local_replies.push_back((reply, record)),
         }
     }
 }

@@ -48,12 +48,12 @@ impl Replication {
     }
 
     /// Schedules the removal of a deleted key's record, unless a newer record replaces it first.
-    pub(super) fn forget_deleted(&mut self, token: Token, version: Version) {
+    pub(super) fn schedule_removal(&mut self, token: Token, version: Version) {
         self.slot_cleanup.deleted.push_back((token, version));
     }
 
     /// Returns true if the removal of all deleted keys is durable.
-    pub(super) fn has_forgotten(&self, shards: &Shards) -> bool {
+    pub(super) fn are_removals_durable(&self, shards: &Shards) -> bool {
         let mut logs = shards.iter().zip(&self.slot_cleanup.removed_at);
         self.slot_cleanup.deleted.is_empty()
             && logs.all(|(shard, position)| shard.is_durable(*position))
@@ -67,13 +67,13 @@ impl Replication {
         let had_deleted = !self.slot_cleanup.deleted.is_empty();
         let count = self.slot_cleanup.deleted.len().min(ENTRIES_PER_TICK);
         for (token, version) in self.slot_cleanup.deleted.drain(..count).collect::<Vec<_>>() {
-            let (shard, mut there) = (shards.of(token), Vec::new());
+            let (shard, mut stored) = (shards.of(token), Vec::new());
             shard.walk_versions(Stretch { first: token, last: token }, 1, &mut |_, version| {
-                there.push(version);
+                stored.push(version);
             });
             // Keep a write that arrived in the meantime. There is one record, so a budget of one is
             // enough.
-            if there == [version] && shard.forget(token, token, 1).is_some() {
+            if stored == [version] && shard.forget(token, token, 1).is_some() {
                 self.slot_cleanup.deleted.push_back((token, version));
                 self.slot_cleanup.retry_at = now + RETRY_DELAY;
             }
@@ -82,33 +82,33 @@ impl Replication {
             self.slot_cleanup.removed_at =
                 shards.iter_mut().map(|shard| shard.request_commit()).collect();
         }
-        self.forget_slots(now, shards);
+        self.remove_migrated_slots(now, shards);
     }
 
     /// Continues the scan that removes the slots of which this node is no longer a replica.
-    fn forget_slots(&mut self, now: Instant, shards: &mut Shards) {
+    fn remove_migrated_slots(&mut self, now: Instant, shards: &mut Shards) {
         let Some(at) = self.slot_cleanup.at else { return };
         let Some(state) = self.state.as_ref() else { return };
         let Some((own, (_, end))) = state.own.zip(shards.ends()) else { return };
         let mut next = Some(at);
         // Most ranges are empty by now.
-        let mut left = RANGES_PER_TICK;
+        let mut ranges_left = RANGES_PER_TICK;
         while let Some(first) = next.filter(|first| *first <= end) {
-            if left == 0 {
+            if ranges_left == 0 {
                 break;
             }
             let last = state.placement.run_end(first).min(end);
             next = last.next();
             if !state.placement.set(first).nodes().contains(&own) {
-                left -= 1;
+                ranges_left -= 1;
                 // A range also ends at a shard boundary.
                 let last = last.min(shards.of(first).range().last());
                 next = last.next();
-                if let Some(after) = shards.of(first).forget(first, last, ENTRIES_PER_TICK) {
-                    if after == first {
+                if let Some(resume_at) = shards.of(first).forget(first, last, ENTRIES_PER_TICK) {
+                    if resume_at == first {
                         self.slot_cleanup.retry_at = now + RETRY_DELAY;
                     }
-                    next = Some(after);
+                    next = Some(resume_at);
                     break;
                 }
             }

@@ -29,9 +29,9 @@ impl Replication {
     /// Starts a tombstone scan once per round. Even if the version has not increased, older records
     /// may have expired since the last scan.
     pub(super) fn start_tombstone_gc(&mut self, shards: &Shards, collection: &Collection) {
-        let has_risen = collection.collected() > self.tombstone_gc.through;
+        let has_advanced = collection.collected() > self.tombstone_gc.through;
         let is_due = collection.round != self.tombstone_gc.round && self.tombstone_gc.at.is_none();
-        if has_risen || is_due && self.tombstone_gc.through > Version::ZERO {
+        if has_advanced || is_due && self.tombstone_gc.through > Version::ZERO {
             self.tombstone_gc.through = collection.collected();
             self.tombstone_gc.round = collection.round;
             self.tombstone_gc.at = shards.ends().map(|(first, _)| first);
@@ -66,8 +66,11 @@ impl Replication {
         round: u64,
         floor: Timestamp,
     ) {
-        let is_new =
-            self.tombstone_gc.pending_report.as_ref().is_none_or(|(known, _)| known.round != round);
+        let is_new = self
+            .tombstone_gc
+            .pending_report
+            .as_ref()
+            .is_none_or(|(pending, _)| pending.round != round);
         if is_new && self.coordinator.clock_error(now).is_none() {
             let positions = shards.iter_mut().map(|shard| shard.request_commit()).collect();
             let latest = self.coordinator.clock_mut().latest();

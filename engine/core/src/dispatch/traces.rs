@@ -65,7 +65,7 @@ pub struct Span {
 }
 
 /// A span that has not ended.
-struct Open {
+struct OpenSpan {
     operation: OpId,
     name: &'static str,
     key: Vec<u8>,
@@ -77,8 +77,8 @@ struct Open {
 pub(super) struct Traces {
     /// One in this many keys is traced. 0 disables tracing.
     one_in: u64,
-    open: BTreeMap<SpanPart, Open>,
-    ended: VecDeque<Span>,
+    open: BTreeMap<SpanPart, OpenSpan>,
+    completed: VecDeque<Span>,
 }
 
 impl Traces {
@@ -114,7 +114,7 @@ impl Traces {
             SpanPart::ReplicaRequest(request, _) | SpanPart::Served(request, _) => op_of(request).0,
             SpanPart::Forwarded(command, _) => OpId(command),
         };
-        self.open.insert(part, Open { operation, name, key, began: now });
+        self.open.insert(part, OpenSpan { operation, name, key, began: now });
     }
 
     /// Starts one span per recipient of a replica request.
@@ -150,16 +150,16 @@ impl Traces {
     #[inline]
     pub(super) fn end(&mut self, now: Instant, part: SpanPart, end: &'static str) {
         if !self.open.is_empty()
-            && let Some(Open { operation, name, key, began }) = self.open.remove(&part)
+            && let Some(OpenSpan { operation, name, key, began }) = self.open.remove(&part)
         {
             let took = now.saturating_since(began);
-            self.ended.push_back(Span { part, operation, name, key, began, took, end });
+            self.completed.push_back(Span { part, operation, name, key, began, took, end });
         }
     }
 
     /// Returns the next completed span.
     pub(super) fn poll(&mut self) -> Option<Span> {
-        self.ended.pop_front()
+        self.completed.pop_front()
     }
 }
 
@@ -217,7 +217,7 @@ mod tests {
 
     #[test]
     fn sampling_is_deterministic_and_bounded() {
-        let chosen = |one_in: u64| {
+        let sampled = |one_in: u64| {
             let mut traces = Traces::default();
             traces.set_sample(one_in);
             for number in 0..10_000_u64 {
@@ -226,8 +226,8 @@ mod tests {
             }
             traces.open.into_keys().collect::<Vec<_>>()
         };
-        assert_eq!(chosen(100), chosen(100));
-        assert!((50..200).contains(&chosen(100).len()), "one in a hundred");
-        assert_eq!((chosen(0).len(), chosen(1).len()), (0, OPEN_COUNT_MAX));
+        assert_eq!(sampled(100), sampled(100));
+        assert!((50..200).contains(&sampled(100).len()), "one in a hundred");
+        assert_eq!((sampled(0).len(), sampled(1).len()), (0, OPEN_COUNT_MAX));
     }
 }

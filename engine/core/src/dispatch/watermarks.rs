@@ -46,7 +46,7 @@ struct StoreWatermark {
 
 /// The watermarks of one of this core's shards.
 #[derive(Clone, Copy, Debug)]
-struct OwnWatermarks {
+struct LocalWatermarks {
     shard: u16,
     /// The durable version when the peers were first queried.
     opened: Version,
@@ -79,7 +79,7 @@ enum Check {
 /// The watermarks of this core's shards, and those received from peers.
 #[derive(Debug, Default)]
 pub(super) struct Watermarks {
-    own: Vec<OwnWatermarks>,
+    own: Vec<LocalWatermarks>,
     /// The ID of this node's store in the topology. Every watermark includes it.
     store: Option<u64>,
     check: Check,
@@ -120,8 +120,8 @@ impl Watermarks {
     /// Sets the store's ID in the topology. A change means that another core has detected data
     /// loss, so the watermarks that peers hold for the old store no longer apply.
     fn on_store(&mut self, store: Option<u64>) {
-        let before = std::mem::replace(&mut self.store, store);
-        if before.is_some() && before != store {
+        let previous = std::mem::replace(&mut self.store, store);
+        if previous.is_some() && previous != store {
             self.check = Check::Unnecessary;
         }
     }
@@ -138,7 +138,7 @@ impl Watermarks {
             let own = |shard: &Shard| {
                 let (durable, position) = (shard.resume_after(), shard.appended());
                 let settling = (position, durable);
-                OwnWatermarks {
+                LocalWatermarks {
                     shard: shard.index(),
                     opened: durable,
                     durable,
@@ -149,9 +149,9 @@ impl Watermarks {
             self.own = shards.iter().filter(|shard| shard.has_log()).map(own).collect();
         }
         self.on_store(state.own.and_then(|own| state.topology.by_node(own)).map(|it| it.store));
-        let others = state.alive.iter().copied().filter(|node| state.own != Some(*node));
-        let others: BTreeSet<NodeId> = others.collect();
-        if !others.is_subset(&self.recipients) {
+        let alive_peers = state.alive.iter().copied().filter(|node| state.own != Some(*node));
+        let alive_peers: BTreeSet<NodeId> = alive_peers.collect();
+        if !alive_peers.is_subset(&self.recipients) {
             // Peers that have restarted need the watermarks again.
             self.own.iter_mut().for_each(|own| own.sent = Version::ZERO);
             self.send_at = self.send_at.or(Some(now.at + SEND_INTERVAL));
@@ -170,26 +170,27 @@ impl Watermarks {
                 // Check empty stores as well, because one may have been rolled back to a time when
                 // it was empty.
                 let open = self.own.iter().map(|own| own.shard);
-                let open = open.flat_map(|shard| others.iter().map(move |node| (*node, shard)));
+                let open =
+                    open.flat_map(|shard| alive_peers.iter().map(move |node| (*node, shard)));
                 let open = open.collect();
                 self.check = Check::Querying { open, query_at: now.at, until: now.at + timeout };
             }
-            Check::Querying { open, .. } => open.retain(|(node, _)| others.contains(node)),
+            Check::Querying { open, .. } => open.retain(|(node, _)| alive_peers.contains(node)),
             Check::Due | Check::Failed { .. }
                 if matches!(state.replica_state, ReplicaState::Serving | ReplicaState::Frozen) => {}
             Check::Due | Check::Failed { .. } => self.check = Check::Unnecessary,
             Check::Passed | Check::Unnecessary => {}
         }
-        self.recipients = others;
+        self.recipients = alive_peers;
         self.peers.retain(|(node, _), _| state.topology.by_node(*node).is_some());
     }
 
-    /// See [`Replication::on_recalled`].
-    fn on_recalled(&mut self, from: NodeId, request: u64, mark: Version) {
-        let Some(own) = self.own.iter().find(|own| request == request_of(own.shard)) else {
+    /// See [`Replication::on_stored_watermark`].
+    fn on_stored_watermark(&mut self, from: NodeId, request: u64, mark: Version) {
+        let Some(own) = self.own.iter().find(|own| request == request_id_of(own.shard)) else {
             return;
         };
-        let is_less = match &mut self.check {
+        let has_lost_data = match &mut self.check {
             Check::Querying { open, .. } => {
                 open.remove(&(from, own.shard));
                 mark > own.opened
@@ -198,7 +199,7 @@ impl Watermarks {
             Check::Passed => mark > own.durable,
             _ => false,
         };
-        if is_less {
+        if has_lost_data {
             self.check = Check::Failed { send_at: Instant::ZERO };
         }
     }
@@ -233,8 +234,9 @@ impl Replication {
             self.outputs.push_back(ReplicationOutput::DataLossSuspected(store));
         }
         let logs = || shards.iter().filter(|shard| shard.has_log());
-        let is_written = |(own, shard): (&OwnWatermarks, &Shard)| shard.appended() > own.settling.0;
-        if watermarks.send_at.is_none() && watermarks.own.iter().zip(logs()).any(is_written) {
+        let has_new_writes =
+            |(own, shard): (&LocalWatermarks, &Shard)| shard.appended() > own.settling.0;
+        if watermarks.send_at.is_none() && watermarks.own.iter().zip(logs()).any(has_new_writes) {
             watermarks.send_at = Some(now.at + SEND_INTERVAL);
         }
         // Send no new watermark while peers are still being queried for the old one.
@@ -267,34 +269,35 @@ impl Replication {
 
     /// Returns the watermarks that a peer has sent.
     pub fn marks_of(&self, peer: NodeId) -> impl Iterator<Item = (u16, Version)> {
-        let its = self.watermarks.peers.iter().filter(move |((node, _), _)| *node == peer);
-        its.map(|((_, shard), (_, version))| (*shard, *version))
+        let of_peer = self.watermarks.peers.iter().filter(move |((node, _), _)| *node == peer);
+        of_peer.map(|((_, shard), (_, version))| (*shard, *version))
     }
 
     /// Stores a peer's watermark, or replies to its query for one.
-    pub(super) fn on_mark(
+    pub(super) fn on_watermark(
         &mut self,
         from: NodeId,
         link: LinkId,
         ask: PeerRequest,
         mutation: &Mutation<'_>,
     ) {
-        let Some((shard, store)) = read(mutation) else { return };
-        let known = self.watermarks.peers.get(&(from, shard)).filter(|(known, _)| *known == store);
-        let known = known.map_or(Version::ZERO, |(_, version)| *version);
+        let Some((shard, store)) = decode_watermark(mutation) else { return };
+        let stored =
+            self.watermarks.peers.get(&(from, shard)).filter(|(stored, _)| *stored == store);
+        let stored = stored.map_or(Version::ZERO, |(_, version)| *version);
         if ask.kind == PeerRequestKind::Mark {
-            let latest = known.max(mutation.version);
+            let latest = stored.max(mutation.version);
             self.watermarks.peers.insert((from, shard), (store, latest));
             return;
         }
-        let kind = ReplyKind::StoredWatermark { mark: known.into() };
+        let kind = ReplyKind::StoredWatermark { mark: stored.into() };
         let reply = Reply::new(ask.request, kind);
         self.outputs.push_back(ReplicationOutput::Response { link, reply, record: None });
     }
 
     /// Handles a peer's reply with the watermark that it holds for one of this core's shards.
-    pub(super) fn on_recalled(&mut self, from: NodeId, request: u64, mark: Version) {
-        self.watermarks.on_recalled(from, request, mark);
+    pub(super) fn on_stored_watermark(&mut self, from: NodeId, request: u64, mark: Version) {
+        self.watermarks.on_stored_watermark(from, request, mark);
     }
 }
 
@@ -309,17 +312,17 @@ fn ask(
     let to = place(state, node, ShardRange::new(shard, own.shard_count).first())?;
     let (key, value) = (shard.to_le_bytes(), store.to_le_bytes());
     let mutation = Mutation::new(&key, Some(&value), version);
-    let ask = PeerRequest { request: request_of(shard), epoch: state.topology.epoch, kind };
+    let ask = PeerRequest { request: request_id_of(shard), epoch: state.topology.epoch, kind };
     let mutation: Archive = Rc::new(mutation::encode(&mutation));
     Some(ReplicationOutput::PeerRequest { to, ask, mutation })
 }
 
-fn request_of(shard: u16) -> u64 {
+fn request_id_of(shard: u16) -> u64 {
     u64::from(shard) + 1
 }
 
 /// Decodes the shard and store ID of a watermark message.
-fn read(mutation: &Mutation<'_>) -> Option<(u16, u64)> {
+fn decode_watermark(mutation: &Mutation<'_>) -> Option<(u16, u64)> {
     let shard = mutation.key.try_into().ok().map(u16::from_le_bytes)?;
     Some((shard, mutation.value?.try_into().ok().map(u64::from_le_bytes)?))
 }
@@ -337,11 +340,11 @@ mod tests {
     }
 
     /// Returns the state of a one-shard core that has queried a peer for its watermark.
-    fn asking() -> Watermarks {
+    fn querying() -> Watermarks {
         let (durable, sent) = (version(5), Version::ZERO);
         let settling = (LogPosition(0), durable);
         let mut watermarks = Watermarks::default();
-        watermarks.own.push(OwnWatermarks { shard: 0, opened: durable, durable, settling, sent });
+        watermarks.own.push(LocalWatermarks { shard: 0, opened: durable, durable, settling, sent });
         watermarks.on_store(Some(1));
         let (query_at, until) = (Instant::ZERO, Instant::ZERO + Duration::from_secs(1));
         watermarks.check = Check::Querying { open: BTreeSet::from([(PEER, 0)]), query_at, until };
@@ -352,9 +355,9 @@ mod tests {
     #[test]
     fn store_below_its_watermark_is_suspect() {
         for (mark, is_failed) in [(5, false), (6, true)] {
-            let mut watermarks = asking();
+            let mut watermarks = querying();
             watermarks.on_store(Some(1));
-            watermarks.on_recalled(PEER, request_of(0), version(mark));
+            watermarks.on_stored_watermark(PEER, request_id_of(0), version(mark));
             assert_eq!(matches!(watermarks.check, Check::Failed { .. }), is_failed, "{mark}");
         }
     }
@@ -362,9 +365,9 @@ mod tests {
     /// Seed 0x484837: the node refilled its stores twice.
     #[test]
     fn predecessors_watermark_spares_a_new_store() {
-        let mut watermarks = asking();
+        let mut watermarks = querying();
         watermarks.on_store(Some(2));
-        watermarks.on_recalled(PEER, request_of(0), version(6));
+        watermarks.on_stored_watermark(PEER, request_id_of(0), version(6));
         assert!(matches!(watermarks.check, Check::Unnecessary), "{:?}", watermarks.check);
     }
 }

@@ -64,7 +64,7 @@ struct Branch {
     /// The number of outstanding votes.
     votes_needed: usize,
     /// The number of outstanding locks, reads and log syncs.
-    awaited_count: usize,
+    pending_count: usize,
     /// Tickets that pin the records read for this branch in memory.
     tickets: Vec<Wait>,
     holds: DurablePoints,
@@ -84,13 +84,13 @@ pub(super) struct Branches {
 impl Branches {
     /// Runs a transaction step that may copy or write values, limited to the part of the core's
     /// memory budget that other transactions do not use.
-    fn metered<T>(
+    fn with_memory_budget<T>(
         &mut self,
         id: BranchId,
         execution: &mut Execution,
         step: impl FnOnce(&mut Execution) -> T,
     ) -> T {
-        let others = self.large.iter().filter(|(its, _)| **its != id);
+        let others = self.large.iter().filter(|(other_id, _)| **other_id != id);
         execution.concurrent_bytes = others.map(|(_, bytes)| bytes).sum();
         let result = step(execution);
         if execution.value_bytes() > SMALL_TRANSACTION_BYTES {
@@ -109,8 +109,8 @@ impl Branches {
         let branch = self.all.get_mut(&id).expect("a waiting branch exists");
         branch.tickets.extend(tickets);
         branch.failure = branch.failure.take().or_else(|| error.map(Failure::from));
-        branch.awaited_count -= 1;
-        if branch.awaited_count == 0 {
+        branch.pending_count -= 1;
+        if branch.pending_count == 0 {
             self.runnable.push_back(id);
         }
     }
@@ -163,7 +163,7 @@ impl Branches {
     pub(super) fn abandon_unwritten(&mut self) {
         self.runnable.retain(|id| self.all[id].state == BranchState::Reporting);
         let unwritten = self.all.values_mut().filter(|it| it.state < BranchState::Reporting);
-        unwritten.for_each(|branch| branch.awaited_count += 1);
+        unwritten.for_each(|branch| branch.pending_count += 1);
     }
 }
 
@@ -183,7 +183,7 @@ impl Core {
     pub(super) fn on_visit(&mut self, mut execution: Box<Execution>) {
         let (access, tokens) = (execution.access, execution.tokens(self.id));
         let must_wait =
-            self.locks.is_closed() || tokens.iter().any(|it| self.is_taken(*it, access));
+            self.locks.is_closed() || tokens.iter().any(|it| self.is_blocked(*it, access));
         if must_wait && let Some((core, id)) = execution.retreat(self.id) {
             self.send(core, TransactionStep::Commit(id, Commit::default()));
         }
@@ -202,7 +202,7 @@ impl Core {
             coordinator: None,
             votes_needed: 0,
             // The branch first waits for the gate.
-            awaited_count: 1,
+            pending_count: 1,
             tickets: Vec::new(),
             holds: DurablePoints::new(),
             failure: None,
@@ -217,7 +217,7 @@ impl Core {
         while let Some(work) = self.locks.admit() {
             match work {
                 Gated::Keys(id) | Gated::Core(id) => self.lock(id),
-                Gated::Job(job) => self.start_here(job),
+                Gated::Job(job) => self.start_ungated(job),
             }
         }
     }
@@ -228,7 +228,7 @@ impl Core {
         let branch = self.branches.all.get_mut(&id).expect("a waiting branch exists");
         for token in branch.tokens.iter().copied() {
             if self.disk_queue.has(token) || self.locks.forbid(token, branch.access) {
-                branch.awaited_count += 1;
+                branch.pending_count += 1;
                 self.disk_queue.push(Some(token), Waiting::Branch(id, branch.access), Waits::new());
             } else {
                 lock(&mut self.locks, &mut self.shards, token, branch.access);
@@ -259,7 +259,7 @@ impl Core {
         if is_orphan && branch.state < BranchState::Writing {
             (branch.failure, branch.coordinator) = (Some(Error::Interrupted.into()), None);
         }
-        while branch.awaited_count == 0 && branch.state != BranchState::Locked {
+        while branch.pending_count == 0 && branch.state != BranchState::Locked {
             if branch.state == BranchState::Reporting {
                 self.report(*branch);
                 return None;
@@ -270,7 +270,7 @@ impl Core {
                 self.pause(id, &mut branch);
                 break;
             }
-            self.shards.forget_waits();
+            self.shards.discard_waits();
             if let Some(to) = branch.coordinator.take() {
                 let vote = Vote {
                     core: self.id,
@@ -290,7 +290,7 @@ impl Core {
             if branch.state == BranchState::Voting {
                 break;
             }
-            branch.awaited_count = branch.holds.len();
+            branch.pending_count = branch.holds.len();
             branch.holds.drain(..).for_each(|hold| self.commit_queue.branch(hold, id));
         }
         Some(branch)
@@ -309,7 +309,8 @@ impl Core {
             return Ok(BranchState::Reporting);
         };
         if branch.state == BranchState::Copying {
-            self.branches.metered(id, execution, |it| it.copy(self.id, &mut self.shards))?;
+            self.branches
+                .with_memory_budget(id, execution, |it| it.copy(self.id, &mut self.shards))?;
             return Ok(BranchState::Copied);
         }
         if let Some(core) = execution.next_core() {
@@ -325,7 +326,7 @@ impl Core {
         {
             return Err(Error::Busy.into());
         }
-        self.branches.metered(id, execution, |it| it.run(&mut self.shards))?;
+        self.branches.with_memory_budget(id, execution, |it| it.run(&mut self.shards))?;
         let needs_votes = execution.needs_votes(&self.shards);
         branch.commit = std::mem::take(&mut execution.stop(self.id).commit);
         if !needs_votes {
@@ -348,7 +349,7 @@ impl Core {
         if waits.is_empty() {
             return self.branches.runnable.push_back(id);
         }
-        branch.awaited_count = 1;
+        branch.pending_count = 1;
         self.disk_queue.push(None, Waiting::Branch(id, branch.access), waits);
     }
 

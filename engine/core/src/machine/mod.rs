@@ -190,9 +190,9 @@ impl Core {
             return has_released;
         }
         for (shard, through) in self.shards.decided() {
-            while let Some((hold, answers)) = self.commit_queue.take(shard, through) {
+            while let Some((hold, replies)) = self.commit_queue.take(shard, through) {
                 has_released = true;
-                self.release(hold, answers);
+                self.release(hold, replies);
             }
         }
         self.advance_transactions() || has_released
@@ -204,8 +204,8 @@ impl Core {
         event: impl FnOnce(&mut Replication, &mut Shards) -> T,
     ) -> Option<T> {
         let result = event(self.replication.as_mut()?, &mut self.shards);
-        while let Some(ended) = self.replication.as_mut()?.poll_completed() {
-            match ended {
+        while let Some(completed) = self.replication.as_mut()?.poll_completed() {
+            match completed {
                 CompletedRequest::Request {
                     reply_to: ReplyTo::Client(reply_slot),
                     part,
@@ -214,9 +214,9 @@ impl Core {
                     self.outputs.push_back(CoreOutput::ReplyPart(reply_slot, part, bytes));
                 }
                 CompletedRequest::Request { reply_to, part, bytes } => {
-                    self.answer(reply_to, part, &bytes)
+                    self.send_reply(reply_to, part, &bytes)
                 }
-                CompletedRequest::Job { job, end } => self.end_job(job, end),
+                CompletedRequest::Job { job, end } => self.complete_job(job, end),
             }
         }
         while let Some(output) = self.replication.as_mut()?.poll_output() {

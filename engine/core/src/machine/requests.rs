@@ -49,7 +49,7 @@ impl Core {
                 return Some(done);
             }
         }
-        self.run_later(header, arguments, reply_to);
+        self.forward_or_queue(header, arguments, reply_to);
         None
     }
 
@@ -63,7 +63,7 @@ impl Core {
         access: Access,
         work: impl FnOnce(&mut Shard) -> T,
     ) -> Option<Done<T>> {
-        if self.replication.is_some() || self.is_taken(token, access) {
+        if self.replication.is_some() || self.is_blocked(token, access) {
             return None;
         }
         self.shards.of(token).attempt(work)
@@ -71,13 +71,13 @@ impl Core {
 
     /// Returns true if new work on the key must queue.
     #[inline]
-    pub(super) fn is_taken(&self, token: Token, access: Access) -> bool {
+    pub(super) fn is_blocked(&self, token: Token, access: Access) -> bool {
         must_wait(&self.disk_queue, &self.locks, token, access)
     }
 
     /// Forwards a request to the core that owns its key, passes it to replication, or queues it
     /// behind earlier work.
-    fn run_later(&mut self, header: RequestHeader, arguments: &[&[u8]], reply_to: ReplyTo) {
+    fn forward_or_queue(&mut self, header: RequestHeader, arguments: &[&[u8]], reply_to: ReplyTo) {
         let owner = self.shards.core_of(header.token);
         if owner != self.id {
             let ReplyTo::Client(reply_slot) = reply_to else {
@@ -114,15 +114,15 @@ impl Core {
         match job.access() {
             Access::Read | Access::Write if self.replication.is_some() => self.defer(job),
             Access::Any if self.has_locks() => self.locks.arrive(Gated::Job(job)),
-            _ => self.start_here(job),
+            _ => self.start_ungated(job),
         }
     }
 
     /// Runs a job that does not have to wait at the gate, or queues it behind earlier work on its
     /// key.
-    pub(super) fn start_here(&mut self, mut job: Box<dyn Job>) {
-        let is_taken = job.token().is_some_and(|token| self.is_taken(token, job.access()));
-        let holds = if is_taken { None } else { self.run_job(&mut *job) };
+    pub(super) fn start_ungated(&mut self, mut job: Box<dyn Job>) {
+        let is_blocked = job.token().is_some_and(|token| self.is_blocked(token, job.access()));
+        let holds = if is_blocked { None } else { self.run_job(&mut *job) };
         match holds {
             Some(holds) => self.finish(job, holds),
             None => self.defer(job),
@@ -133,7 +133,7 @@ impl Core {
     fn run_job(&mut self, job: &mut dyn Job) -> Option<DurablePoints> {
         job.run(&mut self.shards);
         if !job.can_wait() {
-            self.shards.forget_waits();
+            self.shards.discard_waits();
         }
         let holds = self.shards.take_holds();
         (!self.shards.iter().any(Shard::must_retry)).then_some(holds)
@@ -159,18 +159,18 @@ impl Core {
         };
         // Write directly into the reply batch, so that the value is copied only once.
         let mut out = std::mem::take(self.links.reply_buffer(core));
-        let before = out.len();
+        let start_len = out.len();
         self.shards.changed().set_writer(header.writer);
         let done = self.run(header, arguments, reply_to, &mut out);
         self.shards.changed().set_writer(0);
         match done {
             None => {}
             Some(Done { result, hold: None }) => {
-                self.links.commit_reply(core, id, result, out.len() - before);
+                self.links.commit_reply(core, id, result, out.len() - start_len);
             }
             Some(done) => {
-                self.reply_when_durable(reply_to, &done, &out[before..]);
-                out.truncate(before);
+                self.reply_when_durable(reply_to, &done, &out[start_len..]);
+                out.truncate(start_len);
             }
         }
         *self.links.reply_buffer(core) = out;
@@ -195,7 +195,7 @@ impl Core {
                     lock(&mut self.locks, &mut self.shards, token, access);
                 }
                 self.branches.wake(id, entry.error, entry.tickets);
-            } else if let Some(work) = self.run_again(entry.work, entry.error.take()) {
+            } else if let Some(work) = self.retry_queued(entry.work, entry.error.take()) {
                 entry.work = work;
                 return self.disk_queue.put_back(queue, entry, self.shards.take_waits());
             } else {
@@ -205,7 +205,7 @@ impl Core {
     }
 
     /// Retries queued work, or fails it with `error`. Returns the work if it must wait again.
-    fn run_again(&mut self, work: Waiting, error: Option<Error>) -> Option<Waiting> {
+    fn retry_queued(&mut self, work: Waiting, error: Option<Error>) -> Option<Waiting> {
         match (work, error) {
             (Waiting::Branch(..), _) => unreachable!("branches are woken, not retried"),
             (Waiting::Request(request), Some(error)) => self.fail(request.reply_to, &error.into()),
@@ -237,7 +237,7 @@ impl Core {
     /// Sends the reply that [`Core::run`] returned, once it is durable.
     pub fn reply_when_durable(&mut self, reply_to: ReplyTo, done: &Done<ReplyPart>, bytes: &[u8]) {
         match done.hold {
-            None => self.answer(reply_to, done.result, bytes),
+            None => self.send_reply(reply_to, done.result, bytes),
             Some(hold) => self.commit_queue.part(hold, reply_to, done.result, bytes),
         }
     }
@@ -251,12 +251,16 @@ impl Core {
     /// Completes a job that has run, once `holds` are durable. If `holds` is not empty, the job
     /// completes in a later call.
     pub fn finish(&mut self, job: Box<dyn Job>, holds: DurablePoints) {
-        if holds.is_empty() { self.end_job(job, Ok(())) } else { self.commit_queue.job(job, holds) }
+        if holds.is_empty() {
+            self.complete_job(job, Ok(()))
+        } else {
+            self.commit_queue.job(job, holds)
+        }
     }
 
     /// Sends a job's result. Also publishes its key to the read index, because the caller is likely
     /// to read it again.
-    pub(super) fn end_job(&mut self, job: Box<dyn Job>, end: Result<(), Error>) {
+    pub(super) fn complete_job(&mut self, job: Box<dyn Job>, end: Result<(), Error>) {
         if let (Some(token), Access::Read | Access::Write, Ok(())) =
             (job.token(), job.access(), &end)
         {
@@ -268,21 +272,21 @@ impl Core {
     /// Publishes a key to the read index, so that other threads can read it directly. Does nothing
     /// unless this core could serve a read at `level` immediately.
     pub fn publish(&mut self, key: Key<'_>, level: Level) {
-        let is_enough = self
+        let can_serve_level = self
             .replication
             .as_ref()
             .is_none_or(|it| level == Level::One && it.serves_alone(key.token));
         // A call that started before the node joined its cluster has a token computed with the old
         // token key.
-        let is_its =
+        let is_token_current =
             !self.shards.was_rekeyed() || self.shards.token_key().token(key.bytes) == key.token;
-        if is_enough && is_its && !self.locks.forbid(key.token, Access::Read) {
+        if can_serve_level && is_token_current && !self.locks.forbid(key.token, Access::Read) {
             self.shards.of(key.token).publish(key);
         }
     }
 
     /// Sends the replies that were held for a durable point, or fails them if its log has failed.
-    pub(super) fn release(&mut self, hold: DurablePoint, answers: HeldReplies) {
+    pub(super) fn release(&mut self, hold: DurablePoint, replies: HeldReplies) {
         let state = self.shards.hold_state(hold);
         assert_ne!(
             state,
@@ -290,30 +294,30 @@ impl Core {
             "replies are released only when their log is durable or has failed"
         );
         let error = (state == HoldState::Lost).then_some(Error::NotDurable);
-        for (reply_to, part, bytes) in answers.parts() {
+        for (reply_to, part, bytes) in replies.parts() {
             match error.clone() {
                 Some(error) => self.fail(reply_to, &error.into()),
-                None => self.answer(reply_to, part, bytes),
+                None => self.send_reply(reply_to, part, bytes),
             }
         }
-        for (job, holds) in answers.jobs {
+        for (job, holds) in replies.jobs {
             match error.clone() {
                 Some(error) => job.finish(Err(error)),
                 None => self.finish(job, holds),
             }
         }
-        for id in answers.branches {
+        for id in replies.branches {
             self.branches.wake(id, error.clone(), Vec::new());
         }
-        self.outputs.extend(answers.connections.into_iter().map(CoreOutput::Decided));
+        self.outputs.extend(replies.connections.into_iter().map(CoreOutput::Decided));
     }
 
-    pub(super) fn answer(&mut self, reply_to: ReplyTo, part: ReplyPart, bytes: &[u8]) {
+    pub(super) fn send_reply(&mut self, reply_to: ReplyTo, part: ReplyPart, bytes: &[u8]) {
         match reply_to {
             ReplyTo::Client(reply_slot) => {
                 self.outputs.push_back(CoreOutput::ReplyPart(reply_slot, part, bytes.to_vec()));
             }
-            ReplyTo::Core { core, id } => self.links.answer(core, id, part, bytes),
+            ReplyTo::Core { core, id } => self.links.send_reply(core, id, part, bytes),
             ReplyTo::Peer { .. } => {
                 unreachable!("replies to peers are sent by the replication module")
             }
@@ -321,6 +325,6 @@ impl Core {
     }
 
     pub(super) fn fail(&mut self, reply_to: ReplyTo, failure: &Failure) {
-        self.answer(reply_to, ReplyPart::Failed, failure.to_string().as_bytes());
+        self.send_reply(reply_to, ReplyPart::Failed, failure.to_string().as_bytes());
     }
 }

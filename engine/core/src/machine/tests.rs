@@ -287,7 +287,7 @@ fn set_that_has_expired_reads_no_record() {
     let (mut core, token) = (core(0, None), token_key().token(b"b"));
     let (command, words) = parse("SET b 1 PXAT 1");
     let shard = core.shards.of(token);
-    shard.begin_dry_run(DryRun::unknown(Version::ZERO));
+    shard.start_dry_run(DryRun::unknown(Version::ZERO));
     command.run_part(shard, token, &words, &mut Vec::new(), Protocol::Resp2);
     let effect = shard.end_dry_run();
     assert!(matches!(&effect, Effect::Wrote(it) if it.mutation().value.is_none()), "{effect:?}");
@@ -319,7 +319,7 @@ fn single_key_transaction_is_limited_by_cpu_time() {
         let (_, words) = parse("GRIDKV BLOCK b any multi 2 INCR b 2 INCR b");
         let command = table::command_of(words[0], || Some(words[1])).unwrap();
         let (shard, mut out) = (core.shards.of(token), Vec::new());
-        shard.begin_dry_run(DryRun::known(None, Version::ZERO));
+        shard.start_dry_run(DryRun::known(None, Version::ZERO));
         command.run_part(shard, token, &words, &mut out, Protocol::Resp2);
         String::from_utf8(out).unwrap()
     };

@@ -27,7 +27,7 @@ use crate::wait::Done;
 
 /// A transaction with more keys would not complete within one event loop iteration, so the fast
 /// path would be wasted.
-const KEY_COUNT_AT_ONCE: usize = 4_096;
+const FAST_PATH_KEY_COUNT_MAX: usize = 4_096;
 
 /// Receives the reply to a transaction that did not come from a connection.
 pub type OnEnd = Box<dyn FnOnce(Result<Vec<u8>, Failure>)>;
@@ -39,19 +39,19 @@ enum Receiver {
 }
 
 /// A transaction that has not been replied to yet.
-struct Open {
+struct OpenTransaction {
     receiver: Receiver,
     participants: Participants,
     /// The reports received so far, merged into one.
-    sum: Report,
+    merged: Report,
     report_count: usize,
-    _weight: ChargeGuard,
+    _charge: ChargeGuard,
 }
 
 #[derive(Default)]
 pub(super) struct Transactions {
-    open: BTreeMap<u64, Open>,
-    begun_count: u64,
+    open: BTreeMap<u64, OpenTransaction>,
+    started_count: u64,
 }
 
 impl Transactions {
@@ -93,8 +93,8 @@ impl Core {
             self.begin(transaction, reply_slot);
             return None;
         };
-        let refuse = |error: Error| refusal(&error.into(), transaction.is_multi());
-        Some(Done { result: result.map_or_else(refuse, |()| progress.out), hold })
+        let to_reply = |error: Error| error_reply(&error.into(), transaction.is_multi());
+        Some(Done { result: result.map_or_else(to_reply, |()| progress.out), hold })
     }
 
     /// Runs a one-request transaction without copying it, and appends the reply to `out`. After
@@ -105,7 +105,7 @@ impl Core {
         out: &mut Vec<u8>,
     ) -> Option<Done<()>> {
         let AtomicRequest { command, words, protocol, permissions } = request;
-        let before = out.len();
+        let start_len = out.len();
         let run = |shards: &mut Shards| {
             let scope = &mut TransactionScope::core(shards).with_permissions_of(permissions);
             scope.may_pause = true;
@@ -114,11 +114,11 @@ impl Core {
         };
         let done = self.attempt_on_keys(command.keys_of(words).into_iter(), command.access(), run);
         if done.as_ref().is_none_or(|done| done.result.is_err()) {
-            out.truncate(before);
+            out.truncate(start_len);
         }
         let Done { result, hold } = done?;
         if let Err(error) = result {
-            out.extend(refusal(&error.into(), false));
+            out.extend(error_reply(&error.into(), false));
         }
         Some(Done { result: (), hold })
     }
@@ -135,8 +135,8 @@ impl Core {
         for token in keys.map(|key| self.shards.token_key().token(key)) {
             assert!(self.replication.is_none(), "replicated keys are modified one at a time");
             if !self.shards.owns(token)
-                || self.is_taken(token, access)
-                || tokens.len() == KEY_COUNT_AT_ONCE
+                || self.is_blocked(token, access)
+                || tokens.len() == FAST_PATH_KEY_COUNT_MAX
             {
                 return None;
             }
@@ -157,7 +157,7 @@ impl Core {
         } else {
             self.shards.in_transaction(work)
         };
-        self.shards.forget_waits();
+        self.shards.discard_waits();
         let hold = self.shards.take_holds().pop();
         (result != Err(Error::Busy)).then_some(Done { result, hold })
     }
@@ -183,23 +183,23 @@ impl Core {
     }
 
     fn next_id(&mut self) -> TransactionId {
-        self.transactions.begun_count += 1;
-        TransactionId { home: self.id, number: self.transactions.begun_count }
+        self.transactions.started_count += 1;
+        TransactionId { home: self.id, number: self.transactions.started_count }
     }
 
     /// Registers a transaction and sends it to its first core.
     fn open(&mut self, execution: Box<Execution>, receiver: Receiver) {
         let number = execution.id.number;
-        let mut open = Open {
+        let mut open = OpenTransaction {
             receiver,
             participants: execution.participants(),
-            sum: Report { number, failure: None, has_written: false, execution: None },
+            merged: Report { number, failure: None, has_written: false, execution: None },
             report_count: 0,
-            _weight: self.waiting.charge(execution.transaction.memory_bytes()),
+            _charge: self.waiting.charge(execution.transaction.memory_bytes()),
         };
         if let Some(&core) = open.participants.iter().find(|core| self.links.is_stopped(**core)) {
-            open.sum.failure = Some(Error::CoreStopped { core }.into());
-            open.sum.execution = Some(execution);
+            open.merged.failure = Some(Error::CoreStopped { core }.into());
+            open.merged.execution = Some(execution);
             return self.reply(open);
         }
         self.transactions.open.insert(number, open);
@@ -258,31 +258,31 @@ impl Core {
         let Entry::Occupied(mut entry) = self.transactions.open.entry(report.number) else {
             return;
         };
-        let Open { sum, report_count, .. } = entry.get_mut();
+        let OpenTransaction { merged, report_count, .. } = entry.get_mut();
         *report_count += 1;
-        sum.has_written |= report.has_written;
-        sum.failure = sum.failure.take().or(report.failure);
-        sum.execution = sum.execution.take().or(report.execution);
-        if sum.execution.as_ref().is_some_and(|it| it.report_count == *report_count) {
+        merged.has_written |= report.has_written;
+        merged.failure = merged.failure.take().or(report.failure);
+        merged.execution = merged.execution.take().or(report.execution);
+        if merged.execution.as_ref().is_some_and(|it| it.report_count == *report_count) {
             let open = entry.remove();
             self.reply(open);
         }
     }
 
-    fn reply(&mut self, Open { receiver, mut sum, .. }: Open) {
-        let result = match sum.failure {
+    fn reply(&mut self, OpenTransaction { receiver, mut merged, .. }: OpenTransaction) {
+        let result = match merged.failure {
             None => {
-                let execution = sum.execution.as_mut().expect("the last core has reported");
+                let execution = merged.execution.as_mut().expect("the last core has reported");
                 Ok(std::mem::take(&mut execution.progress.out))
             }
             Some(Failure::Store(error))
-                if sum.has_written && error.outcome() == Outcome::NotApplied =>
+                if merged.has_written && error.outcome() == Outcome::NotApplied =>
             {
                 Err(Error::Partly(Box::new(error)).into())
             }
             Some(failure) => Err(failure),
         };
-        let declined = sum.execution.filter(|it| it.transaction.declined_above.is_some());
+        let declined = merged.execution.filter(|it| it.transaction.declined_above.is_some());
         let output = match (receiver, result, declined) {
             (Receiver::Callback(on_end), result, _) => return on_end(result),
             (Receiver::Client { reply_slot, .. }, Ok(reply), _) => {
@@ -292,7 +292,7 @@ impl Core {
                 CoreOutput::Declined(reply_slot, Box::new(reads.transaction))
             }
             (Receiver::Client { reply_slot, is_multi, reply_count }, Err(failure), None) => {
-                CoreOutput::Reply(reply_slot, refusal(&failure, is_multi).repeat(reply_count))
+                CoreOutput::Reply(reply_slot, error_reply(&failure, is_multi).repeat(reply_count))
             }
         };
         self.outputs.push_back(output);
@@ -302,7 +302,7 @@ impl Core {
     pub(super) fn abort_transactions(&mut self, core: usize) {
         for (number, mut open) in std::mem::take(&mut self.transactions.open) {
             if open.participants.contains(&core) {
-                open.sum.failure = Some(Error::Interrupted.into());
+                open.merged.failure = Some(Error::Interrupted.into());
                 self.reply(open);
             } else {
                 self.transactions.open.insert(number, open);
@@ -314,7 +314,7 @@ impl Core {
 }
 
 /// Returns the reply for a transaction that failed as a whole.
-fn refusal(failure: &Failure, is_multi: bool) -> Vec<u8> {
+fn error_reply(failure: &Failure, is_multi: bool) -> Vec<u8> {
     let (mut text, mut out) = (failure.to_string(), Vec::new());
     if is_multi && !text.starts_with("UNKNOWN ") {
         text.insert_str(0, "EXECABORT Transaction discarded because of: ");

@@ -24,7 +24,7 @@ const CHANGED_BYTES_MAX: usize = 8 << 20;
 type Update = Vec<(Topic, bool)>;
 
 #[derive(Debug, Default)]
-struct Peer {
+struct PeerState {
     /// The position of the latest update.
     position: Position,
     /// Topics whose state the peer may not know.
@@ -49,7 +49,7 @@ struct Peer {
 /// The announcer of a node. It runs on one of the node's cores.
 #[derive(Debug)]
 pub struct Announcer {
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, PeerState>,
     last_series: u64,
     /// The directory's interest version as of the last changes taken from it.
     version: u64,
@@ -82,8 +82,8 @@ impl Announcer {
         mut send: impl FnMut(NodeId, &PeerMessage) -> bool,
     ) -> bool {
         directory.set_members(members);
-        let none = BTreeSet::new();
-        let alive = members.unwrap_or(&none);
+        let no_members = BTreeSet::new();
+        let alive = members.unwrap_or(&no_members);
         self.peers.retain(|node, peer| {
             alive.contains(node) && peer.restarts_at.is_none_or(|at| at > now)
         });
@@ -101,7 +101,7 @@ impl Announcer {
         for node in alive {
             let peer = self.peers.entry(*node).or_insert_with(|| {
                 self.last_series = self.last_series.wrapping_add(1);
-                Peer::new(self.last_series, now, directory)
+                PeerState::new(self.last_series, now, directory)
             });
             if let Some(update) = peer.poll_update(now, directory, self.version) {
                 peer.is_unreachable = !send(*node, &update);
@@ -152,7 +152,7 @@ impl Announcer {
     }
 }
 
-impl Peer {
+impl PeerState {
     fn new(series: u64, now: Instant, directory: &Directory) -> Self {
         let mut unsent = BTreeSet::new();
         for kind in [TopicKind::Channel, TopicKind::Pattern, TopicKind::Shard, TopicKind::Changes] {
@@ -182,8 +182,8 @@ impl Peer {
                 && let Some(topic) = self.unsent.pop_first()
             {
                 bytes += update_bytes(&topic);
-                let is_wanted = directory.count(topic.kind, &topic.name) > 0;
-                topics.push((topic, is_wanted));
+                let is_subscribed = directory.count(topic.kind, &topic.name) > 0;
+                topics.push((topic, is_subscribed));
             }
             self.has_topics |= !topics.is_empty();
             self.position.number += 1;

@@ -55,7 +55,7 @@ pub struct ChangedKeys {
     directory: Arc<Directory>,
     writer: Cell<u64>,
     /// Encoded entries for store changes and fired timers.
-    written: RefCell<Vec<u8>>,
+    pending: RefCell<Vec<u8>>,
     timers: RefCell<Timers>,
 }
 
@@ -82,44 +82,44 @@ impl ChangedKeys {
     #[inline]
     pub(crate) fn on_event(&self, event: &StoreEvent<'_>) {
         if self.directory.is_tracked() {
-            self.note(event);
+            self.record_event(event);
         }
     }
 
     #[cold]
-    fn note(&self, event: &StoreEvent<'_>) {
+    fn record_event(&self, event: &StoreEvent<'_>) {
         let (key, writer) = match *event {
             StoreEvent::Applied(_, mutation) => (mutation.key, self.writer.get()),
             // If an expired key was read, its timer sends the invalidation.
             StoreEvent::Removed { key: None, .. }
             | StoreEvent::Removed { cause: RemovalCause::Expired, .. } => return,
             StoreEvent::Removed { key: Some(key), .. } => (key, 0),
-            StoreEvent::Cleared => return Entry::Flushed.push(&mut self.written.borrow_mut()),
+            StoreEvent::Cleared => return Entry::Flushed.push(&mut self.pending.borrow_mut()),
         };
         self.timers.borrow_mut().remove(key);
-        Entry::Changed { key, writer }.push(&mut self.written.borrow_mut());
+        Entry::Changed { key, writer }.push(&mut self.pending.borrow_mut());
         // The writer may cache its own write without reading it.
         if let StoreEvent::Applied(_, mutation) = event
             && let mutation = mutation.without_receipts()
             && let Some(value) = mutation.value.filter(|_| writer != 0)
         {
             let hash = (mutation.value_type == ValueType::Hash).then_some(value);
-            self.on_kept(key, hash, mutation.expires_at, mutation.version.timestamp.wall());
+            self.on_cached(key, hash, mutation.expires_at, mutation.version.timestamp.wall());
         }
     }
 
     /// Sets a timer for a cached value, which a client may keep only until its key or one of its
     /// fields expires.
     #[cold]
-    pub(crate) fn on_kept(
+    pub(crate) fn on_cached(
         &self,
         key: &[u8],
         hash: Option<&[u8]>,
         expires_at: Option<WallTime>,
         now: WallTime,
     ) {
-        let of_fields = hash.and_then(|hash| Fields::of(hash).next_expiry(now));
-        if let Some(at) = expires_at.into_iter().chain(of_fields).min() {
+        let field_expiry = hash.and_then(|hash| Fields::of(hash).next_expiry(now));
+        if let Some(at) = expires_at.into_iter().chain(field_expiry).min() {
             self.expire_at(key, at);
         }
     }
@@ -127,7 +127,7 @@ impl ChangedKeys {
     /// Sets the timer of a key whose value was read, unless it has an earlier one.
     pub(super) fn expire_at(&self, key: &[u8], at: WallTime) {
         let timers = &mut *self.timers.borrow_mut();
-        if timers.by_key.get(key).is_some_and(|known| *known <= at) {
+        if timers.by_key.get(key).is_some_and(|existing| *existing <= at) {
             return;
         }
         timers.remove(key);
@@ -136,18 +136,18 @@ impl ChangedKeys {
         timers.by_key.insert(Rc::clone(&key), at);
         timers.by_time.insert((at, key));
         while timers.bytes > TIMER_BYTES_MAX {
-            timers.fire_first(&mut self.written.borrow_mut());
+            timers.fire_first(&mut self.pending.borrow_mut());
         }
     }
 
     /// Returns true if there are entries to take.
     #[inline]
     pub fn has_any(&self, now: WallTime) -> bool {
-        !self.written.borrow().is_empty() || self.timers.borrow().is_due(now)
+        !self.pending.borrow().is_empty() || self.timers.borrow().is_due(now)
     }
 
     pub(super) fn take(&self, now: WallTime) -> Vec<u8> {
-        let (timers, mut entries) = (&mut *self.timers.borrow_mut(), self.written.take());
+        let (timers, mut entries) = (&mut *self.timers.borrow_mut(), self.pending.take());
         if !self.directory.is_tracked() {
             *timers = Timers::default();
         }

@@ -69,8 +69,8 @@ pub struct Audience {
 
 impl Audience {
     fn add_clients(&mut self, core: usize, count: usize) {
-        match self.cores.iter_mut().find(|(its, _)| *its == core) {
-            Some((_, known)) => *known += count,
+        match self.cores.iter_mut().find(|(item, _)| *item == core) {
+            Some((_, existing)) => *existing += count,
             None => self.cores.push((core, count)),
         }
     }
@@ -99,9 +99,9 @@ struct Table {
     /// The peers whose topics have all arrived.
     complete: BTreeSet<NodeId>,
     /// For each node that tracks changed keys, a number that identifies when it started.
-    /// `last_beginning` is the last number issued.
-    beginnings: BTreeMap<NodeId, u64>,
-    last_beginning: u64,
+    /// `last_tracking_epoch` is the last number issued.
+    tracking_epochs: BTreeMap<NodeId, u64>,
+    last_tracking_epoch: u64,
     /// In a cluster, the topics that gained their first or lost their last local subscriber since
     /// the announcer last took them.
     unannounced: Option<BTreeSet<Topic>>,
@@ -113,31 +113,31 @@ impl Table {
     fn change(&mut self, topic: &Topic, change: impl FnOnce(&mut Audience)) -> bool {
         let topics = &mut self.topics[topic.kind as usize];
         let audience = topics.entry(topic.name.clone()).or_default();
-        let was_wanted = audience.count > 0;
+        let was_subscribed = audience.count > 0;
         change(audience);
-        let is_wanted = audience.count > 0;
-        if !is_wanted && audience.nodes.is_empty() {
+        let is_subscribed = audience.count > 0;
+        if !is_subscribed && audience.nodes.is_empty() {
             topics.remove(&topic.name);
         }
-        was_wanted != is_wanted
+        was_subscribed != is_subscribed
     }
 
-    fn set_peer(&mut self, node: NodeId, topic: &Topic, is_wanted: bool) {
+    fn set_peer(&mut self, node: NodeId, topic: &Topic, is_subscribed: bool) {
         if topic.kind == TopicKind::Changes {
-            self.last_beginning += 1;
-            _ = if is_wanted {
-                self.beginnings.insert(node, self.last_beginning)
+            self.last_tracking_epoch += 1;
+            _ = if is_subscribed {
+                self.tracking_epochs.insert(node, self.last_tracking_epoch)
             } else {
-                self.beginnings.remove(&node)
+                self.tracking_epochs.remove(&node)
             };
         }
-        self.change(topic, |audience| match is_wanted {
+        self.change(topic, |audience| match is_subscribed {
             true => audience.add_node(node),
             false => audience.nodes.retain(|it| *it != node),
         });
     }
 
-    fn forget_peer(&mut self, node: NodeId) {
+    fn remove_peer(&mut self, node: NodeId) {
         self.complete.remove(&node);
         let (_, topics) = self.peers.remove(&node).unwrap_or_default();
         topics.iter().for_each(|topic| self.set_peer(node, topic, false));
@@ -182,7 +182,7 @@ impl Directory {
         result
     }
 
-    fn change_own(&self, topic: &Topic, change: impl FnOnce(&mut Audience)) {
+    fn change_local(&self, topic: &Topic, change: impl FnOnce(&mut Audience)) {
         self.write(|table| {
             if table.change(topic, change)
                 && let Some(unannounced) = &mut table.unannounced
@@ -195,7 +195,7 @@ impl Directory {
 
     /// Adds a subscription of this node.
     pub fn add(&self, topic: &Topic, subscriber: Subscriber) {
-        self.change_own(topic, |audience| {
+        self.change_local(topic, |audience| {
             audience.count += 1;
             match subscriber {
                 Subscriber::Client(core) => audience.add_clients(core, 1),
@@ -206,11 +206,11 @@ impl Directory {
 
     /// Removes a subscription that was added.
     pub fn remove(&self, topic: &Topic, subscriber: &Subscriber) {
-        self.change_own(topic, |audience| {
+        self.change_local(topic, |audience| {
             audience.count -= 1;
             match subscriber {
-                Subscriber::Client(core) => audience.cores.retain_mut(|(its, count)| {
-                    *count -= usize::from(its == core);
+                Subscriber::Client(core) => audience.cores.retain_mut(|(item, count)| {
+                    *count -= usize::from(item == core);
                     *count > 0
                 }),
                 Subscriber::Listener(listener) => {
@@ -246,11 +246,11 @@ impl Directory {
         let mut audience = table.topics[kind as usize].get(name).cloned().unwrap_or_default();
         let mut steps = MATCH_STEPS_MAX;
         if kind == TopicKind::Channel {
-            for (pattern, its) in &table.topics[TopicKind::Pattern as usize] {
+            for (pattern, item) in &table.topics[TopicKind::Pattern as usize] {
                 let found = glob::matches_within(pattern, name, &mut steps);
-                audience.count += if found == Some(true) { its.count } else { 0 };
+                audience.count += if found == Some(true) { item.count } else { 0 };
                 if found != Some(false) {
-                    audience.add_all(its);
+                    audience.add_all(item);
                 }
             }
         }
@@ -269,8 +269,8 @@ impl Directory {
 
     /// Returns the nodes that track changed keys, each with a number that changes when the node
     /// restarts tracking.
-    pub(super) fn tracking_beginnings(&self) -> BTreeMap<NodeId, u64> {
-        self.read().beginnings.clone()
+    pub(super) fn tracking_epochs(&self) -> BTreeMap<NodeId, u64> {
+        self.read().tracking_epochs.clone()
     }
 
     /// Returns the number of topics of `kind` that have subscribers on this node.
@@ -335,18 +335,18 @@ impl Directory {
         }
         self.write(|table| {
             if last.is_none() {
-                table.forget_peer(node);
+                table.remove_peer(node);
             }
             if topics.iter().map(|(topic, _)| update_bytes(topic)).sum::<usize>() < UPDATE_BYTES_MAX
             {
                 table.complete.insert(node);
             }
-            let (_, mut known) = table.peers.remove(&node).unwrap_or_default();
-            for (topic, is_wanted) in topics {
-                table.set_peer(node, &topic, is_wanted);
-                _ = if is_wanted { known.insert(topic) } else { known.remove(&topic) };
+            let (_, mut existing) = table.peers.remove(&node).unwrap_or_default();
+            for (topic, is_subscribed) in topics {
+                table.set_peer(node, &topic, is_subscribed);
+                _ = if is_subscribed { existing.insert(topic) } else { existing.remove(&topic) };
             }
-            table.peers.insert(node, (position, known));
+            table.peers.insert(node, (position, existing));
         });
         true
     }
@@ -367,9 +367,9 @@ impl Directory {
             return;
         }
         self.write(|table| {
-            let is_gone = |node: &NodeId| members.is_none_or(|members| !members.contains(node));
-            let gone: Vec<NodeId> = table.peers.keys().copied().filter(is_gone).collect();
-            gone.into_iter().for_each(|node| table.forget_peer(node));
+            let is_departed = |node: &NodeId| members.is_none_or(|members| !members.contains(node));
+            let departed: Vec<NodeId> = table.peers.keys().copied().filter(is_departed).collect();
+            departed.into_iter().for_each(|node| table.remove_peer(node));
             table.members = members.cloned();
         });
     }

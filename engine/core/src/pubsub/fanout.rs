@@ -118,9 +118,9 @@ enum Task {
 #[derive(Debug, Default)]
 struct Cache {
     /// A short run for the subscribers of the channel, in RESP2 and RESP3.
-    named: [Option<SharedFrame>; 2],
+    for_channel: [Option<SharedFrame>; 2],
     /// A short run for the most recent pattern.
-    patterned: Option<(Vec<u8>, Protocol, SharedFrame)>,
+    for_pattern: Option<(Vec<u8>, Protocol, SharedFrame)>,
     /// The payload of a long message, which is the same for all subscribers.
     payload: Option<SharedFrame>,
 }
@@ -205,7 +205,7 @@ fn encode_head<'o>(
 
 impl Encoder {
     /// Returns the frame of a short run.
-    fn short(
+    fn encode_short(
         &mut self,
         run: &[u8],
         protocol: Protocol,
@@ -221,18 +221,22 @@ impl Encoder {
             self.frames.create(out)
         };
         let Some(pattern) = pattern else {
-            return self.cache.named[usize::from(protocol == Protocol::Resp3)]
+            return self.cache.for_channel[usize::from(protocol == Protocol::Resp3)]
                 .get_or_insert_with(create)
                 .clone();
         };
+        self.cache.for_pattern.take_if(|(cached_pattern, cached_protocol, _)| {
+            (&cached_pattern[..], *cached_protocol) != (pattern, protocol)
+        });
         self.cache
-            .patterned
-            .take_if(|(its, its_protocol, _)| (&its[..], *its_protocol) != (pattern, protocol));
-        self.cache.patterned.get_or_insert_with(|| (pattern.to_vec(), protocol, create())).2.clone()
+            .for_pattern
+            .get_or_insert_with(|| (pattern.to_vec(), protocol, create()))
+            .2
+            .clone()
     }
 
     /// Returns the frame with the payload of a long message.
-    fn long(&mut self, payload: &[u8], effort: &WorkBudget) -> SharedFrame {
+    fn encode_long(&mut self, payload: &[u8], effort: &WorkBudget) -> SharedFrame {
         let create = || {
             let mut out = Vec::with_capacity(payload.len() + 32);
             Reply::new(&mut out, Protocol::Resp2).bulk(payload);
@@ -256,12 +260,12 @@ impl<X> Sender<'_, X> {
             None => Err(Disconnect::SlowPatterns),
             Some([]) => Ok(()),
             Some(&[pattern]) if run.len() <= RUN_BYTES_MAX => {
-                let frame = self.encoder.short(run, outlet.protocol, pattern, self.effort);
+                let frame = self.encoder.encode_short(run, outlet.protocol, pattern, self.effort);
                 self.queue(connection, &mut outlet, &frame)
             }
             Some(matches) => messages(run).try_for_each(|message| {
                 let is_long = message.2.len() > TINY_BYTES_MAX && run.len() > RUN_BYTES_MAX;
-                let payload = is_long.then(|| self.encoder.long(message.2, self.effort));
+                let payload = is_long.then(|| self.encoder.encode_long(message.2, self.effort));
                 matches.iter().try_for_each(|pattern| {
                     self.queue_one(connection, &mut outlet, *pattern, message, payload.as_ref())
                 })
@@ -476,9 +480,10 @@ impl<C: Copy> Fanout<C> {
         connections: &mut impl Connections<C>,
     ) {
         self.subscriptions.renew_budgets(now);
-        let of_current_run = std::mem::take(&mut self.encoder.cache);
-        let (of_key, of_event) = ([KEYSPACE, key].concat(), [KEYEVENT, name].concat());
-        for (channel, payload) in [(&of_key, name), (&of_event, key)] {
+        let saved_cache = std::mem::take(&mut self.encoder.cache);
+        let (keyspace_channel, keyevent_channel) =
+            ([KEYSPACE, key].concat(), [KEYEVENT, name].concat());
+        for (channel, payload) in [(&keyspace_channel, name), (&keyevent_channel, key)] {
             let mut run = Vec::new();
             Entry::Message { kind: TopicKind::Channel, channel, payload }.push(&mut run);
             let (encoder, effort) = (&mut self.encoder, &self.effort);
@@ -490,7 +495,7 @@ impl<C: Copy> Fanout<C> {
                 |sender, recipient| sender.send(&run, &recipient),
             );
         }
-        self.encoder.cache = of_current_run;
+        self.encoder.cache = saved_cache;
         self.enforce_limit(limits, connections);
     }
 

@@ -36,10 +36,10 @@ impl Reserve {
     ) -> bool {
         let (topic, bytes) =
             (Topic { kind, name: channel.to_vec() }, ENTRY_BYTES + channel.len() + payload_bytes);
-        let own = self.by_channel.get(&topic).unwrap_or(&0) + bytes;
-        let fits = own <= bytes_max / QUOTA_DIVISOR && self.bytes + bytes <= bytes_max;
+        let channel_bytes = self.by_channel.get(&topic).unwrap_or(&0) + bytes;
+        let fits = channel_bytes <= bytes_max / QUOTA_DIVISOR && self.bytes + bytes <= bytes_max;
         if fits {
-            self.by_channel.insert(topic, own);
+            self.by_channel.insert(topic, channel_bytes);
             self.bytes += bytes;
         }
         fits

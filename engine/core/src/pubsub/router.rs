@@ -33,7 +33,7 @@ const INVALIDATION_BYTES_MAX: usize = 64 << 20;
 /// The fan-out never copies a longer message for each subscriber.
 pub(super) const COPY_BYTES_MAX: usize = 16 << 10;
 /// Maximum bytes of messages that a core buffers for other nodes until this node becomes a member.
-const EARLY_BYTES_MAX: usize = 32 << 20;
+const PRE_JOIN_BYTES_MAX: usize = 32 << 20;
 /// The work charged for one message to one subscriber, in addition to its bytes.
 pub const DELIVERY_WORK: usize = 64;
 /// Maximum number of cached audiences. Names longer than `CACHED_NAME_BYTES_MAX` are not cached.
@@ -181,7 +181,7 @@ struct Outbox {
 }
 
 impl Outbox {
-    fn takes_invalidations(&self) -> bool {
+    fn accepts_invalidations(&self) -> bool {
         let posted = self.backlog.invalidation_bytes.load(Ordering::Relaxed);
         posted + self.next.invalidation_bytes() <= INVALIDATION_BYTES_MAX
     }
@@ -233,20 +233,20 @@ pub struct Router {
     outboxes: Vec<Outbox>,
     has_mail: bool,
     /// The congested core that publishers wait for. `congestion` numbers the current congestion.
-    awaited: Option<usize>,
+    congested_core: Option<usize>,
     congestion: u64,
     link_reserves: BTreeMap<NodeId, Reserve>,
     messages: BTreeMap<NodeId, Vec<u8>>,
     /// Messages published before this node became a member. `dropped_count` counts those that did
     /// not fit.
-    early: Vec<u8>,
+    pre_join: Vec<u8>,
     dropped_count: u64,
     changes: Vec<(NodeId, PeerMessage)>,
     /// For each tracking node, the position of the last batch of changes and the time at which the
     /// next is due.
     streams: BTreeMap<NodeId, (Position, Instant)>,
-    /// [`Directory::tracking_beginnings`] as of directory version `streams_version`.
-    beginnings: BTreeMap<NodeId, u64>,
+    /// [`Directory::tracking_epochs`] as of directory version `streams_version`.
+    tracking_epochs: BTreeMap<NodeId, u64>,
     streams_version: u64,
     last_series: u64,
 }
@@ -276,15 +276,15 @@ impl Router {
             cached: Default::default(),
             outboxes: backlogs.iter().map(outbox).collect(),
             has_mail: false,
-            awaited: None,
+            congested_core: None,
             congestion: 1,
             link_reserves: BTreeMap::new(),
             messages: BTreeMap::new(),
-            early: Vec::new(),
+            pre_join: Vec::new(),
             dropped_count: 0,
             changes: Vec::new(),
             streams: BTreeMap::new(),
-            beginnings: BTreeMap::new(),
+            tracking_epochs: BTreeMap::new(),
             streams_version: 0,
             last_series: seed,
         }
@@ -330,10 +330,10 @@ impl Router {
         let audience = self.send_local(publisher, kind, channel, payload);
         let entry = Entry::Message { kind, channel, payload };
         if !audience.is_joining {
-            self.send_early();
+            self.send_pre_join();
             self.send_to_peers(&audience, entry, payload.len());
-        } else if self.early.len() + payload.len() <= EARLY_BYTES_MAX {
-            entry.push(&mut self.early);
+        } else if self.pre_join.len() + payload.len() <= PRE_JOIN_BYTES_MAX {
+            entry.push(&mut self.pre_join);
         } else {
             self.dropped_count += 1;
         }
@@ -349,11 +349,11 @@ impl Router {
 
     /// Sends the messages that were buffered before this node became a member, if it is one now.
     #[inline]
-    fn send_early(&mut self) {
-        if self.early.is_empty() || !self.directory().is_member() {
+    fn send_pre_join(&mut self) {
+        if self.pre_join.is_empty() || !self.directory().is_member() {
             return;
         }
-        for entry in Entry::all(&std::mem::take(&mut self.early)) {
+        for entry in Entry::all(&std::mem::take(&mut self.pre_join)) {
             if let Entry::Message { kind, channel, payload } = entry {
                 let audience = self.audience(kind, channel);
                 self.send_to_peers(&audience, entry, payload.len());
@@ -400,7 +400,7 @@ impl Router {
             let outbox = &mut self.outboxes[core];
             let work = outbox.push((kind, channel), payload, count, self.limits);
             if outbox.work() > self.limits.work {
-                self.awaited.get_or_insert(core);
+                self.congested_core.get_or_insert(core);
                 publisher.work += work;
             }
             self.has_mail = true;
@@ -414,7 +414,7 @@ impl Router {
     pub fn invalidate(&mut self, entries: Option<&[u8]>) {
         for (core, _) in &self.audience(TopicKind::Changes, b"").cores {
             let outbox = &mut self.outboxes[*core];
-            match entries.filter(|_| outbox.takes_invalidations()) {
+            match entries.filter(|_| outbox.accepts_invalidations()) {
                 Some(entries) => outbox.next.changes.extend_from_slice(entries),
                 None => outbox.next.is_flushed = true,
             }
@@ -427,7 +427,7 @@ impl Router {
     pub fn redirect(&mut self, core: usize, mut redirect: Redirect) {
         let outbox = &mut self.outboxes[core];
         if let Redirect::Keys { keys, .. } = &mut redirect {
-            keys.take_if(|_| !outbox.takes_invalidations());
+            keys.take_if(|_| !outbox.accepts_invalidations());
             outbox.next.redirect_bytes +=
                 keys.iter().flatten().map(|key| key.len() + DELIVERY_WORK).sum::<usize>();
         }
@@ -439,7 +439,7 @@ impl Router {
     /// Returns true while a core to which this core has sent messages is congested.
     #[inline]
     pub const fn is_congested(&self) -> bool {
-        self.awaited.is_some()
+        self.congested_core.is_some()
     }
 
     /// Returns true if this core itself is congested. In that case the driver wakes the other cores
@@ -461,10 +461,12 @@ impl Router {
 
     /// Returns true when a congestion has ended, so that waiting publishers may continue.
     pub fn poll_decongested(&mut self) -> bool {
-        let has_ended =
-            self.awaited.take_if(|core| self.outboxes[*core].work() <= self.limits.work).is_some();
-        self.congestion += u64::from(has_ended);
-        has_ended
+        let is_relieved = self
+            .congested_core
+            .take_if(|core| self.outboxes[*core].work() <= self.limits.work)
+            .is_some();
+        self.congestion += u64::from(is_relieved);
+        is_relieved
     }
 
     /// Returns true if there is something to send, or if waiting publishers may continue.
@@ -473,12 +475,14 @@ impl Router {
         self.has_mail
             || !self.messages.is_empty()
             || self.changed.has_any(now)
-            || self.awaited.is_some_and(|core| self.outboxes[core].work() <= self.limits.work)
+            || self
+                .congested_core
+                .is_some_and(|core| self.outboxes[core].work() <= self.limits.work)
     }
 
     /// Collects the keys that have changed or expired on this core.
     pub fn collect(&mut self, now: Now) {
-        self.send_early();
+        self.send_pre_join();
         let written = self.changed.take(now.wall);
         if !written.is_empty() {
             self.invalidate(Some(&written));
@@ -489,9 +493,10 @@ impl Router {
         let audience = self.audience(TopicKind::Changes, b"");
         // A node that stopped and restarted tracking may have missed changes.
         if std::mem::replace(&mut self.streams_version, self.version) != self.version {
-            let beginnings = self.directory().tracking_beginnings();
-            self.streams.retain(|node, _| beginnings.get(node) == self.beginnings.get(node));
-            self.beginnings = beginnings;
+            let tracking_epochs = self.directory().tracking_epochs();
+            self.streams
+                .retain(|node, _| tracking_epochs.get(node) == self.tracking_epochs.get(node));
+            self.tracking_epochs = tracking_epochs;
         }
         for node in &audience.nodes {
             let (position, due_at) = self.streams.entry(*node).or_insert_with(|| {
@@ -525,8 +530,8 @@ impl Router {
         {
             let mut delivery = std::mem::take(&mut outbox.next);
             delivery.charge = Some(Charge::new(&outbox.backlog, &delivery));
-            if let Some(refused) = post(core, delivery) {
-                (outbox.next, self.has_mail) = (Delivery { charge: None, ..refused }, true);
+            if let Some(rejected) = post(core, delivery) {
+                (outbox.next, self.has_mail) = (Delivery { charge: None, ..rejected }, true);
             }
         }
     }

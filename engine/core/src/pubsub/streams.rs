@@ -17,7 +17,7 @@ pub const HEARTBEAT: Duration = Duration::from_millis(200);
 pub const SILENCE_MAX: Duration = Duration::from_millis(1_500);
 /// Interval between lapses while a peer stays unreachable. Values read in the meantime may have
 /// come from that peer.
-const LAPSE_EVERY: Duration = Duration::from_millis(500);
+const LAPSE_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 struct Peer {
@@ -32,12 +32,13 @@ impl Peer {
         Self { watched_since: now, core_count: 1, cores: BTreeMap::new() }
     }
 
-    fn is_silent(&self, now: WallTime) -> bool {
-        let unheard = (self.cores.len() < self.core_count as usize).then_some(self.watched_since);
+    fn is_overdue(&self, now: WallTime) -> bool {
+        let missing_since =
+            (self.cores.len() < self.core_count as usize).then_some(self.watched_since);
         self.cores
             .values()
             .map(|(_, at)| *at)
-            .chain(unheard)
+            .chain(missing_since)
             .any(|at| is_apart(at, now, SILENCE_MAX))
     }
 }
@@ -63,8 +64,8 @@ impl Streams {
             peer.cores.clear();
         }
         let known_until = WallTime::from_millis(head.wall_ms.min(now.as_millis()));
-        let before = peer.cores.insert(head.core, (head.position, known_until));
-        let next = before.map(|(it, _)| Position { number: it.number.wrapping_add(1), ..it });
+        let previous = peer.cores.insert(head.core, (head.position, known_until));
+        let next = previous.map(|(it, _)| Position { number: it.number.wrapping_add(1), ..it });
         next != Some(head.position)
     }
 
@@ -75,8 +76,8 @@ impl Streams {
         for node in alive {
             self.peers.entry(*node).or_insert_with(|| Peer::new(now));
         }
-        let is_due = self.lapsed_at.is_none_or(|at| is_apart(at, now, LAPSE_EVERY));
-        let is_lapse = has_lost_peer || is_due && self.peers.values().any(|it| it.is_silent(now));
+        let is_due = self.lapsed_at.is_none_or(|at| is_apart(at, now, LAPSE_INTERVAL));
+        let is_lapse = has_lost_peer || is_due && self.peers.values().any(|it| it.is_overdue(now));
         if is_lapse {
             self.lapsed_at = Some(now);
         }

@@ -156,21 +156,21 @@ impl<C: Copy> Subscriptions<C> {
 
     fn check(
         &self,
-        applicant: &SubscribingClient<'_, C>,
+        requester: &SubscribingClient<'_, C>,
         kind: TopicKind,
         name: &[u8],
     ) -> Result<(), Failure> {
         check_channel(name)?;
-        let (count_max, what) = match kind {
+        let (count_max, noun) = match kind {
             TopicKind::Pattern => (PATTERN_COUNT_MAX, "patterns"),
             _ => (CHANNEL_COUNT_MAX, "channels"),
         };
-        if self.counts(applicant.client)[kind as usize] >= count_max {
+        if self.counts(requester.client)[kind as usize] >= count_max {
             return Err(Failure::text(format!(
-                "ERR a client may subscribe to at most {count_max} {what}"
+                "ERR a client may subscribe to at most {count_max} {noun}"
             )));
         }
-        let user = applicant.user.filter(|_| kind == TopicKind::Pattern);
+        let user = requester.user.filter(|_| kind == TopicKind::Pattern);
         user.and_then(|user| self.users.get(user)).map_or(Ok(()), UserTotals::check)
     }
 
@@ -184,16 +184,16 @@ impl<C: Copy> Subscriptions<C> {
     pub fn subscribe(
         &mut self,
         now: Instant,
-        applicant: &SubscribingClient<'_, C>,
+        requester: &SubscribingClient<'_, C>,
         kind: TopicKind,
         name: &[u8],
     ) -> Result<(), Failure> {
-        let SubscribingClient { client, connection, user, ref owner } = *applicant;
+        let SubscribingClient { client, connection, user, ref owner } = *requester;
         if self.subscribers.get(&client).is_some_and(|it| it.names[kind as usize].contains(name)) {
             return Ok(());
         }
         self.renew_budgets(now);
-        self.check(applicant, kind, name)?;
+        self.check(requester, kind, name)?;
         let subscriber = self.subscribers.entry(client).or_insert_with(|| Subscriber {
             connection,
             names: Default::default(),
@@ -202,10 +202,10 @@ impl<C: Copy> Subscriptions<C> {
             share: owner.share(),
             work: 0,
         });
-        if let Err(who) = subscriber.share.add(bytes_of(name)) {
+        if let Err(limit_name) = subscriber.share.add(bytes_of(name)) {
             self.prune(client);
             return Err(Failure::text(format!(
-                "ERR too many bytes are held for {who} (input_limit)"
+                "ERR too many bytes are held for {limit_name} (input_limit)"
             )));
         }
         subscriber.names[kind as usize].insert(name.to_vec());
@@ -327,18 +327,18 @@ impl<C: Copy> Subscriptions<C> {
         mut visit: impl FnMut(Recipient<'_, C>) -> bool,
     ) -> Option<u64> {
         let free_steps = FREE_PASS_COUNT * (channel.len() as u64 + 16);
-        let named = self.channels[usize::from(kind == TopicKind::Shard)].get(channel);
-        let mut named = named.into_iter().flat_map(|all| all.range(first..)).peekable();
-        let mut patterned =
+        let exact = self.channels[usize::from(kind == TopicKind::Shard)].get(channel);
+        let mut exact = exact.into_iter().flat_map(|all| all.range(first..)).peekable();
+        let mut pattern_clients =
             self.with_patterns.range(first..).take_while(|_| kind == TopicKind::Channel).peekable();
         loop {
             let candidates =
-                [named.peek().map(|(client, _)| **client), patterned.peek().map(|it| **it)];
+                [exact.peek().map(|(client, _)| **client), pattern_clients.peek().map(|it| **it)];
             let client = candidates.into_iter().flatten().min()?;
             let by_name =
-                named.next_if(|(its, _)| **its == client).map(|(_, connection)| *connection);
+                exact.next_if(|(id, _)| **id == client).map(|(_, connection)| *connection);
             let matches: Matches<'_> = by_name.iter().map(|_| None).collect();
-            let recipient = match (patterned.next_if_eq(&&client), by_name) {
+            let recipient = match (pattern_clients.next_if_eq(&&client), by_name) {
                 (None, Some(connection)) => {
                     Recipient { connection, matches: Some(matches), steps: 0 }
                 }
@@ -394,21 +394,23 @@ impl<C: Copy> Subscriber<C> {
         if totals.as_ref().is_some_and(|it| it.work > USER_WORK_MAX) {
             return Recipient { connection: self.connection, matches: None, steps: 0 };
         }
-        let mut left = MESSAGE_WORK_MAX + free_steps;
+        let mut steps_left = MESSAGE_WORK_MAX + free_steps;
         let compared = self.names[TopicKind::Pattern as usize].iter().try_for_each(|pattern| {
             matches.extend(
-                glob::matches_within(pattern, channel, &mut left)?.then_some(Some(&pattern[..])),
+                glob::matches_within(pattern, channel, &mut steps_left)?
+                    .then_some(Some(&pattern[..])),
             );
             Some(())
         });
-        let charged = compared.map_or(MESSAGE_WORK_MAX, |()| MESSAGE_WORK_MAX.saturating_sub(left));
+        let charged =
+            compared.map_or(MESSAGE_WORK_MAX, |()| MESSAGE_WORK_MAX.saturating_sub(steps_left));
         self.work += charged;
         totals.into_iter().for_each(|totals| totals.work += charged);
         let matches = compared.filter(|()| self.work <= WORK_MAX).map(|()| matches);
         Recipient {
             connection: self.connection,
             matches,
-            steps: MESSAGE_WORK_MAX + free_steps - left,
+            steps: MESSAGE_WORK_MAX + free_steps - steps_left,
         }
     }
 }

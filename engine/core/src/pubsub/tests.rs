@@ -24,7 +24,7 @@ fn channel(number: u8) -> Topic {
 struct Node {
     directory: Directory,
     announcer: Announcer,
-    wanted: BTreeSet<u8>,
+    subscribed: BTreeSet<u8>,
 }
 
 impl Node {
@@ -32,20 +32,20 @@ impl Node {
         Self {
             directory: Directory::of_cluster(),
             announcer: Announcer::new(seed),
-            wanted: BTreeSet::new(),
+            subscribed: BTreeSet::new(),
         }
     }
 
     fn toggle(&mut self, number: u8) {
-        if self.wanted.remove(&number) {
+        if self.subscribed.remove(&number) {
             self.directory.remove(&channel(number), &Subscriber::Client(0));
         } else {
-            self.wanted.insert(number);
+            self.subscribed.insert(number);
             self.directory.add(&channel(number), Subscriber::Client(0));
         }
     }
 
-    fn wanted_by_peer(&self) -> BTreeSet<u8> {
+    fn peer_subscriptions(&self) -> BTreeSet<u8> {
         (0..8)
             .filter(|it| !self.directory.audience(TopicKind::Channel, &[*it]).0.nodes.is_empty())
             .collect()
@@ -59,18 +59,18 @@ fn interests_arrive_despite_losses_and_restarts() {
     for seed in 0..200 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let mut nodes = [Node::new(rng.u64(..)), Node::new(rng.u64(..))];
-        let mut flying: Vec<(usize, PeerMessage)> = Vec::new();
+        let mut in_flight: Vec<(usize, PeerMessage)> = Vec::new();
         for step in 0..400 {
-            let (now, is_rough) = (Instant::ZERO + Duration::from_millis(50 * step), step < 300);
+            let (now, has_faults) = (Instant::ZERO + Duration::from_millis(50 * step), step < 300);
             let id_of = |at: usize| NodeId(if at == 0 { 1 } else { 2 });
-            for (to, message) in std::mem::take(&mut flying) {
+            for (to, message) in std::mem::take(&mut in_flight) {
                 let Node { directory, announcer, .. } = &mut nodes[to];
                 match message {
-                    _ if is_rough && rng.u8(..4) == 0 => {}
+                    _ if has_faults && rng.u8(..4) == 0 => {}
                     PeerMessage::Interest(position, topics) => {
-                        let answer =
+                        let ack =
                             announcer.on_interest(now, directory, id_of(1 - to), position, topics);
-                        flying.extend(answer.map(|answer| (1 - to, answer)));
+                        in_flight.extend(ack.map(|ack| (1 - to, ack)));
                     }
                     PeerMessage::Taken(position, is_taken) => {
                         announcer.on_taken(now, id_of(1 - to), position, is_taken);
@@ -81,20 +81,20 @@ fn interests_arrive_despite_losses_and_restarts() {
             for (at, node) in nodes.iter_mut().enumerate() {
                 let mut alive = BTreeSet::from([id_of(1 - at)]);
                 match rng.u8(..100) {
-                    _ if !is_rough => {}
+                    _ if !has_faults => {}
                     0 => *node = Node::new(rng.u64(..)),
                     1 => alive.clear(),
                     2..20 => node.toggle(rng.u8(..8)),
                     _ => {}
                 }
                 node.announcer.run_iteration(now, &node.directory, Some(&alive), |_, message| {
-                    flying.push((1 - at, message.clone()));
+                    in_flight.push((1 - at, message.clone()));
                     true
                 });
             }
         }
         for (node, peer) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
-            assert_eq!(peer.wanted_by_peer(), node.wanted, "seed {seed}");
+            assert_eq!(peer.peer_subscriptions(), node.subscribed, "seed {seed}");
             assert_eq!(
                 node.directory.confirmed_version(),
                 node.directory.interest_version(),
@@ -136,19 +136,19 @@ fn unknown_peer_gets_every_message() {
     assert_eq!(early, None, "a node confirms nothing to a peer that it does not send to");
     node.announcer.run_iteration(now, &node.directory, Some(&members(2)), |_, _| true);
     for _ in 0..2 {
-        assert_eq!(node.wanted_by_peer().len(), 8);
-        let mut answer = None;
+        assert_eq!(node.peer_subscriptions().len(), 8);
+        let mut ack = None;
         peer.announcer.run_iteration(now, &peer.directory, Some(&members(1)), |_, message| {
             let PeerMessage::Interest(position, topics) = message.clone() else {
                 panic!("{message:?}")
             };
-            answer = node.announcer.on_interest(now, &node.directory, NodeId(2), position, topics);
+            ack = node.announcer.on_interest(now, &node.directory, NodeId(2), position, topics);
             true
         });
-        let Some(PeerMessage::Taken(position, true)) = answer else { panic!("{answer:?}") };
+        let Some(PeerMessage::Taken(position, true)) = ack else { panic!("{ack:?}") };
         peer.announcer.on_taken(now, NodeId(1), position, true);
     }
-    assert!(node.wanted_by_peer().is_empty());
+    assert!(node.peer_subscriptions().is_empty());
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn gaps_silence_and_delay_are_lapses() {
 fn trackers_are_notified_once_per_read() {
     let mut trackers = Trackers::new(1);
     trackers.insert(1, Options::default(), ());
-    trackers.insert(2, Options { skips_own: true, ..Options::default() }, ());
+    trackers.insert(2, Options { skips_own_writes: true, ..Options::default() }, ());
     trackers.insert(
         3,
         Options { mode: Mode::Broadcast, prefixes: [b"b".to_vec()].into(), ..Options::default() },

@@ -37,7 +37,7 @@ pub struct Options {
     /// The prefixes for [`Mode::Broadcast`]. None is a prefix of another.
     pub prefixes: BTreeSet<Vec<u8>>,
     /// True if the client receives no invalidations for its own writes.
-    pub skips_own: bool,
+    pub skips_own_writes: bool,
     /// The client that receives the invalidations instead.
     pub redirect: Option<ClientAt>,
 }
@@ -71,11 +71,11 @@ impl<C> Trackers<C> {
     }
 
     /// Adds a client or replaces its options. The new prefixes must include the previous ones.
-    pub fn insert(&mut self, client: u64, options: Options, kept: C) {
+    pub fn insert(&mut self, client: u64, options: Options, state: C) {
         for prefix in &options.prefixes {
             self.prefixes.entry(prefix.clone()).or_default().insert(client);
         }
-        self.clients.insert(client, (options, kept));
+        self.clients.insert(client, (options, state));
     }
 
     /// Removes a client. Returns true if it was tracking.
@@ -130,16 +130,17 @@ impl<C> Trackers<C> {
             let hash = xxh3_64_with_seed(key, self.seed);
             // A client that is not notified of its own write may keep caching the key.
             let is_suppressed = |client| {
-                client == writer && self.clients.get(&client).is_some_and(|it| it.0.skips_own)
+                client == writer
+                    && self.clients.get(&client).is_some_and(|it| it.0.skips_own_writes)
             };
             for (_, client) in
                 self.reads.extract_if((hash, 0)..=(hash, u64::MAX), |it| !is_suppressed(it.1))
             {
                 self.clients
                     .get(&client)
-                    .filter(|its| its.0.mode != Mode::Broadcast)
+                    .filter(|tracker| tracker.0.mode != Mode::Broadcast)
                     .into_iter()
-                    .for_each(|its| notify(client, its, Some(&[key])));
+                    .for_each(|tracker| notify(client, tracker, Some(&[key])));
             }
             changed.extend((!self.prefixes.is_empty()).then_some((key, writer)));
         }
@@ -149,14 +150,17 @@ impl<C> Trackers<C> {
             let from = &changed[changed.partition_point(|(key, _)| *key < &prefix[..])..];
             let matching = &from[..from.partition_point(|(key, _)| key.starts_with(prefix))];
             for client in clients.iter().take_while(|_| !matching.is_empty()) {
-                let its = &self.clients[client];
+                let tracker = &self.clients[client];
                 keys.clear();
                 keys.extend(
-                    matching.iter().filter(|it| it.1 != *client || !its.0.skips_own).map(|it| it.0),
+                    matching
+                        .iter()
+                        .filter(|it| it.1 != *client || !tracker.0.skips_own_writes)
+                        .map(|it| it.0),
                 );
                 keys.dedup();
                 if !keys.is_empty() {
-                    notify(*client, its, Some(&keys));
+                    notify(*client, tracker, Some(&keys));
                 }
             }
         }

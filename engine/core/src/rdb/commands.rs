@@ -12,7 +12,7 @@ use super::{STRING_BYTES_MAX, invalid};
 
 /// Maximum number of arguments of a command, as in Redis. Memory is allocated only for arguments
 /// that the file contains.
-const WORD_COUNT_MAX: u64 = (1 << 31) - 1;
+const ARGUMENT_COUNT_MAX: u64 = (1 << 31) - 1;
 /// Maximum size of a length line, in bytes.
 const LINE_BYTES_MAX: u64 = 1 << 10;
 
@@ -21,13 +21,13 @@ const LINE_BYTES_MAX: u64 = 1 << 10;
 #[derive(Debug)]
 pub struct Commands<R> {
     input: R,
-    is_over: bool,
+    is_finished: bool,
 }
 
 impl<R: BufRead> Commands<R> {
     /// Reads commands from `input`.
     pub const fn new(input: R) -> Self {
-        Self { input, is_over: false }
+        Self { input, is_finished: false }
     }
 
     fn read(&mut self) -> io::Result<Option<Vec<Vec<u8>>>> {
@@ -38,28 +38,29 @@ impl<R: BufRead> Commands<R> {
         if line.is_empty() {
             return Ok(None);
         }
-        let count = number(&line, b'*').filter(|count| (1..=WORD_COUNT_MAX).contains(count));
+        let count =
+            parse_number(&line, b'*').filter(|count| (1..=ARGUMENT_COUNT_MAX).contains(count));
         let count = count.ok_or_else(|| invalid("expected the start of a command"))?;
-        (0..count).map(|_| self.word()).collect::<io::Result<_>>().map(Some)
+        (0..count).map(|_| self.argument()).collect::<io::Result<_>>().map(Some)
     }
 
-    fn word(&mut self) -> io::Result<Vec<u8>> {
+    fn argument(&mut self) -> io::Result<Vec<u8>> {
         let line = self.line()?;
         if line.is_empty() {
             return Err(ErrorKind::UnexpectedEof.into());
         }
-        let len = number(&line, b'$').filter(|len| *len <= STRING_BYTES_MAX);
+        let len = parse_number(&line, b'$').filter(|len| *len <= STRING_BYTES_MAX);
         let len = len.ok_or_else(|| invalid("invalid argument length"))?;
-        let mut word = Vec::new();
-        (&mut self.input).take(len + 2).read_to_end(&mut word)?;
-        if (word.len() as u64) < len + 2 {
+        let mut argument = Vec::new();
+        (&mut self.input).take(len + 2).read_to_end(&mut argument)?;
+        if (argument.len() as u64) < len + 2 {
             return Err(ErrorKind::UnexpectedEof.into());
         }
-        if !word.ends_with(b"\r\n") {
+        if !argument.ends_with(b"\r\n") {
             return Err(invalid("an argument does not match its length"));
         }
-        word.truncate(word.len() - 2);
-        Ok(word)
+        argument.truncate(argument.len() - 2);
+        Ok(argument)
     }
 
     /// Reads a line including its terminator. Returns an empty line at the end of the file.
@@ -78,18 +79,18 @@ impl<R: BufRead> Iterator for Commands<R> {
     type Item = io::Result<Vec<Vec<u8>>>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.is_over {
+        if self.is_finished {
             return None;
         }
         let read = self.read();
-        self.is_over = !matches!(read, Ok(Some(_)));
+        self.is_finished = !matches!(read, Ok(Some(_)));
         read.transpose()
     }
 }
 
-/// Parses the number in a line that starts with `mark`.
-fn number(line: &[u8], mark: u8) -> Option<u64> {
-    let digits = line.strip_prefix(&[mark])?.trim_ascii_end();
+/// Parses the number in a line that starts with `prefix`.
+fn parse_number(line: &[u8], prefix: u8) -> Option<u64> {
+    let digits = line.strip_prefix(&[prefix])?.trim_ascii_end();
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
@@ -108,9 +109,9 @@ mod tests {
         for len in 0..file.len() {
             let ends: Vec<_> =
                 Commands::new(&file[..len]).map(|it| it.map_err(|it| it.kind())).collect();
-            let is_whole = [0, 8, 31].contains(&len);
-            let is_cut = ends.last().is_some_and(|it| *it == Err(ErrorKind::UnexpectedEof));
-            assert_eq!(is_cut, !is_whole, "cut at {len}");
+            let is_complete = [0, 8, 31].contains(&len);
+            let is_truncated = ends.last().is_some_and(|it| *it == Err(ErrorKind::UnexpectedEof));
+            assert_eq!(is_truncated, !is_complete, "cut at {len}");
         }
     }
 

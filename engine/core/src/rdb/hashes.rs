@@ -15,7 +15,7 @@ use gridkv_cluster::hash::{Edit, Field, Fields};
 use smallvec::SmallVec;
 
 use super::packed::Packing;
-use super::{Counting, Dialect, Value, invalid};
+use super::{ChecksumReader, Dialect, Value, invalid};
 use crate::shard::parse_integer;
 
 /// The type name reported for a hash that is skipped because of its size.
@@ -24,7 +24,7 @@ pub(super) const TOO_LONG: &str = "hash that is too long";
 /// A name, a value, and an expiry in milliseconds.
 type OwnedField = (Vec<u8>, Vec<u8>, Option<u64>);
 
-impl<R: BufRead> Counting<R> {
+impl<R: BufRead> ChecksumReader<R> {
     /// Reads a hash of this type.
     pub(super) fn hash(&mut self, kind: u8) -> io::Result<Value> {
         let first_expiry = if kind >= 24 { Some(u64::from_le_bytes(self.array()?)) } else { None };
@@ -37,7 +37,7 @@ impl<R: BufRead> Counting<R> {
         let expiries = std::mem::take(&mut self.field_expiries);
         let Some(mut fields) = fields else { return Ok(Value::Other(TOO_LONG)) };
         for (field, time) in fields.iter_mut().zip(expiries.as_chunks().0) {
-            field.2 = known(*time);
+            field.2 = decode_expiry(*time);
         }
         let mut edits: SmallVec<[_; 4]> = SmallVec::with_capacity(fields.len());
         for (name, value, at) in &fields {
@@ -68,16 +68,19 @@ impl<R: BufRead> Counting<R> {
         let (count, mut bytes) = (self.len()?, 0);
         let mut fields = (count <= self.field_count_max()).then(Vec::new);
         for _ in 0..count {
-            let before = if kind != 4 && self.dialect == Dialect::Redis { self.len()? } else { 0 };
-            let before = (before > 0)
-                .then(|| first_expiry.map_or(before, |first| first.saturating_add(before - 1)));
+            let leading_expiry =
+                if kind != 4 && self.dialect == Dialect::Redis { self.len()? } else { 0 };
+            let leading_expiry = (leading_expiry > 0).then(|| {
+                first_expiry
+                    .map_or(leading_expiry, |first| first.saturating_add(leading_expiry - 1))
+            });
             let (name, value) = if fields.is_some() {
                 (self.string()?, self.string()?)
             } else {
                 self.skip_strings(2).map(|()| Default::default())?
             };
             let trailing_expiry = if kind != 4 && self.dialect == Dialect::Valkey {
-                known(self.array()?)
+                decode_expiry(self.array()?)
             } else {
                 None
             };
@@ -85,7 +88,7 @@ impl<R: BufRead> Counting<R> {
             bytes += (name.len() + value.len() + 3) as u64;
             fields.take_if(|_| bytes > self.string_bytes_max);
             if let Some(fields) = &mut fields {
-                fields.push((name, value, before.or(trailing_expiry)));
+                fields.push((name, value, leading_expiry.or(trailing_expiry)));
             }
         }
         Ok(fields)
@@ -104,15 +107,15 @@ impl<R: BufRead> Counting<R> {
         let elements = elements.filter(|it| it.len() % step == 0);
         let mut elements = elements
             .ok_or_else(|| invalid("a hash has an invalid ziplist or listpack encoding"))?;
-        let field = |words: &mut [Vec<u8>]| {
+        let field = |chunk: &mut [Vec<u8>]| {
             let at =
-                words.get(2).and_then(|at| parse_integer(at)?.try_into().ok()).filter(|at| *at > 0);
-            (std::mem::take(&mut words[0]), std::mem::take(&mut words[1]), at)
+                chunk.get(2).and_then(|at| parse_integer(at)?.try_into().ok()).filter(|at| *at > 0);
+            (std::mem::take(&mut chunk[0]), std::mem::take(&mut chunk[1]), at)
         };
         Ok(Some(elements.chunks_exact_mut(step).map(field).collect()))
     }
 }
 
-fn known(time: [u8; 8]) -> Option<u64> {
+fn decode_expiry(time: [u8; 8]) -> Option<u64> {
     Some(u64::from_le_bytes(time)).filter(|at| *at != u64::MAX)
 }

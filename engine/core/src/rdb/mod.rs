@@ -109,19 +109,19 @@ pub enum Value {
     Other(&'static str),
 }
 
-fn invalid(what: impl Into<String>) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, what.into())
+fn invalid(message: impl Into<String>) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, message.into())
 }
 
 /// An iterator over the keys of an RDB file. It ends after an error. A checksum mismatch is
 /// reported after the last key, so read a file to its end before using its keys.
 #[derive(Debug)]
 pub struct Entries<R> {
-    input: Counting<R>,
+    input: ChecksumReader<R>,
     version: u16,
     database: u64,
     libraries: Vec<String>,
-    is_over: bool,
+    is_finished: bool,
 }
 
 impl<R: BufRead> Entries<R> {
@@ -131,7 +131,7 @@ impl<R: BufRead> Entries<R> {
     ///
     /// Fails if the input is not a Redis or Valkey dump, has an invalid version, or cannot be read.
     pub fn new(input: R) -> io::Result<Self> {
-        let mut input = Counting::new(input, Dialect::Redis);
+        let mut input = ChecksumReader::new(input, Dialect::Redis);
         let head: [u8; 9] = input.array()?;
         let digits = match &head {
             [b'R', b'E', b'D', b'I', b'S', digits @ ..] => &digits[..],
@@ -145,7 +145,7 @@ impl<R: BufRead> Entries<R> {
             return Err(invalid(format!("{dialect:?} has no dump version {version}")));
         }
         input.dialect = dialect;
-        Ok(Self { input, version, database: 0, libraries: Vec::new(), is_over: false })
+        Ok(Self { input, version, database: 0, libraries: Vec::new(), is_finished: false })
     }
 
     /// Returns the names of the function libraries skipped so far.
@@ -162,7 +162,7 @@ impl<R: BufRead> Entries<R> {
     }
 
     /// Reads and verifies the checksum.
-    fn check(&mut self) -> io::Result<()> {
+    fn verify_checksum(&mut self) -> io::Result<()> {
         if self.version < CHECKSUM_VERSION_MIN {
             return Ok(());
         }
@@ -205,7 +205,7 @@ impl<R: BufRead> Entries<R> {
                 }
                 OPCODE_METADATA => self.input.skip_metadata()?,
                 0xff => {
-                    self.check()?;
+                    self.verify_checksum()?;
                     return Ok(None);
                 }
                 // Its length is unknown, so nothing after it can be read.
@@ -229,18 +229,18 @@ impl<R: BufRead> Iterator for Entries<R> {
     type Item = io::Result<Entry>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.is_over {
+        if self.is_finished {
             return None;
         }
         let read = self.read().map_err(|error| {
             let at = self.input.at;
-            let what = match error.kind() {
+            let message = match error.kind() {
                 ErrorKind::UnexpectedEof => "the file ends within an entry".to_owned(),
                 _ => error.to_string(),
             };
-            io::Error::new(error.kind(), format!("at byte {at}: {what}"))
+            io::Error::new(error.kind(), format!("at byte {at}: {message}"))
         });
-        self.is_over = !matches!(read, Ok(Some(_)));
+        self.is_finished = !matches!(read, Ok(Some(_)));
         read.transpose()
     }
 }
@@ -254,7 +254,7 @@ pub(crate) fn library_name(source: &[u8]) -> String {
 }
 
 /// A reader that counts the bytes read and computes their checksum.
-struct Counting<R> {
+struct ChecksumReader<R> {
     input: R,
     dialect: Dialect,
     at: u64,
@@ -264,13 +264,13 @@ struct Counting<R> {
     field_expiries: Vec<u8>,
 }
 
-impl<R> fmt::Debug for Counting<R> {
+impl<R> fmt::Debug for ChecksumReader<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Counting").field("at", &self.at).finish_non_exhaustive()
+        f.debug_struct("ChecksumReader").field("at", &self.at).finish_non_exhaustive()
     }
 }
 
-impl<R: BufRead> Counting<R> {
+impl<R: BufRead> ChecksumReader<R> {
     fn new(input: R, dialect: Dialect) -> Self {
         let checksum = CHECKSUM.digest();
         Self {
@@ -344,7 +344,8 @@ impl<R: BufRead> Counting<R> {
                 let (packed_len, len) = (self.len()?, self.len()?);
                 self.check_len(len)?;
                 let packed = self.bytes(packed_len)?;
-                unpack(&packed, len).ok_or_else(|| invalid("cannot decompress an LZF string"))
+                decompress_lzf(&packed, len)
+                    .ok_or_else(|| invalid("cannot decompress an LZF string"))
             }
             Prefix::Encoding(other) => Err(invalid(format!("unsupported string encoding {other}"))),
         }
@@ -367,7 +368,7 @@ enum Prefix {
 
 /// Decompresses LZF, which consists of literal runs and back-references. Returns `None` if the data
 /// is invalid or does not expand to `len` bytes.
-fn unpack(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
+fn decompress_lzf(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
     let mut out = Vec::new();
     while let Some((control, rest)) = packed.split_first() {
         let control = usize::from(*control);
@@ -376,12 +377,13 @@ fn unpack(mut packed: &[u8], len: u64) -> Option<Vec<u8>> {
             out.extend_from_slice(run);
             packed = rest;
         } else {
-            let (more, rest) = if control >> 5 == 7 { rest.split_first()? } else { (&0, rest) };
+            let (extra_len, rest) =
+                if control >> 5 == 7 { rest.split_first()? } else { (&0, rest) };
             let (low, rest) = rest.split_first()?;
-            let count = (control >> 5) + usize::from(*more) + 2;
-            let back = ((control & 0x1f) << 8) + usize::from(*low) + 1;
-            let from = out.len().checked_sub(back)?;
-            if count <= back {
+            let count = (control >> 5) + usize::from(*extra_len) + 2;
+            let distance = ((control & 0x1f) << 8) + usize::from(*low) + 1;
+            let from = out.len().checked_sub(distance)?;
+            if count <= distance {
                 out.extend_from_within(from..from + count);
             } else {
                 // The back-reference overlaps its own output.
@@ -438,7 +440,7 @@ pub fn restore(payload: &[u8], bytes_max: usize) -> Result<(ValueType, Vec<u8>),
     if u64::from_le_bytes(*checksum) != CHECKSUM.checksum(body) {
         return Err(NotRestored::Damaged);
     }
-    let mut input = Counting::new(&mut value, dialect);
+    let mut input = ChecksumReader::new(&mut value, dialect);
     input.string_bytes_max = bytes_max as u64;
     let read = input.byte().and_then(|mut kind| {
         if kind == OPCODE_METADATA && dialect == Dialect::Redis {
@@ -447,11 +449,11 @@ pub fn restore(payload: &[u8], bytes_max: usize) -> Result<(ValueType, Vec<u8>),
         }
         input.value(kind)
     });
-    let refused = |error: io::Error| match error.kind() {
+    let to_error = |error: io::Error| match error.kind() {
         ErrorKind::FileTooLarge => NotRestored::TooLong,
         _ => NotRestored::Malformed,
     };
-    match read.map_err(refused)? {
+    match read.map_err(to_error)? {
         Value::String(found) if value.is_empty() => Ok((ValueType::String, found)),
         Value::Hash(found) if value.is_empty() && Fields::of(&found).stored_count() > 0 => {
             Ok((ValueType::Hash, found))
@@ -473,13 +475,13 @@ mod tests {
 
     #[test]
     fn string_is_encoded_as_in_redis() {
-        let mut theirs = HELLO.to_vec();
-        theirs.extend(CHECKSUM.checksum(HELLO).to_le_bytes());
-        assert_eq!(restore(&theirs, 9), Ok((ValueType::String, b"hello".to_vec())));
-        assert_eq!(restore(&theirs, 4), Err(NotRestored::TooLong));
-        assert_eq!(dump(ValueType::String, b"hello", WallTime::EPOCH)[..7], theirs[..7]);
-        theirs[3] ^= 1;
-        assert_eq!(restore(&theirs, 9), Err(NotRestored::Damaged));
+        let mut redis_payload = HELLO.to_vec();
+        redis_payload.extend(CHECKSUM.checksum(HELLO).to_le_bytes());
+        assert_eq!(restore(&redis_payload, 9), Ok((ValueType::String, b"hello".to_vec())));
+        assert_eq!(restore(&redis_payload, 4), Err(NotRestored::TooLong));
+        assert_eq!(dump(ValueType::String, b"hello", WallTime::EPOCH)[..7], redis_payload[..7]);
+        redis_payload[3] ^= 1;
+        assert_eq!(restore(&redis_payload, 9), Err(NotRestored::Damaged));
         assert_eq!(restore(b"short", 9), Err(NotRestored::Damaged));
     }
 
@@ -555,31 +557,34 @@ mod tests {
 
     #[test]
     fn wrong_checksum_is_reported_after_last_key() {
-        let mut sound = file(b"REDIS0011", b"\xf5\x0f#!lua name=lib\n\x00\x01k\x05value");
-        let mut entries = Entries::new(&sound[..]).unwrap();
+        let mut valid = file(b"REDIS0011", b"\xf5\x0f#!lua name=lib\n\x00\x01k\x05value");
+        let mut entries = Entries::new(&valid[..]).unwrap();
         assert_eq!(entries.by_ref().filter_map(Result::ok).count(), 1);
         assert_eq!(entries.libraries(), ["lib"]);
         assert!(entries.into_rest().is_empty());
-        let short = keys(&sound[..sound.len() - 8]);
+        let short = keys(&valid[..valid.len() - 8]);
         assert!(short.is_err_and(|it| it.contains("the file ends")));
-        let at = sound.windows(5).position(|it| it == b"value").unwrap();
-        sound[at] ^= 1;
-        assert!(keys(&sound).is_err_and(|it| it.contains("the checksum is wrong")));
+        let at = valid.windows(5).position(|it| it == b"value").unwrap();
+        valid[at] ^= 1;
+        assert!(keys(&valid).is_err_and(|it| it.contains("the checksum is wrong")));
         // `rdbchecksum no`
-        let len = sound.len();
-        sound[len - 8..].fill(0);
-        assert_eq!(keys(&sound), Ok(vec!["k true".to_owned()]));
+        let len = valid.len();
+        valid[len - 8..].fill(0);
+        assert_eq!(keys(&valid), Ok(vec!["k true".to_owned()]));
     }
 
     #[test]
     fn runs_and_copies_are_unpacked() {
         // One literal byte, then a back-reference that repeats it eight times.
-        assert_eq!(unpack(&[0, b'a', 0xc0, 0], 9).as_deref(), Some(&b"aaaaaaaaa"[..]));
-        assert_eq!(unpack(&[1, b'a', b'b', 0x40, 1, 0, b'c'], 7).as_deref(), Some(&b"abababc"[..]));
+        assert_eq!(decompress_lzf(&[0, b'a', 0xc0, 0], 9).as_deref(), Some(&b"aaaaaaaaa"[..]));
+        assert_eq!(
+            decompress_lzf(&[1, b'a', b'b', 0x40, 1, 0, b'c'], 7).as_deref(),
+            Some(&b"abababc"[..])
+        );
         for damaged in [&[5, b'a'][..], &[0x20, 0], &[0, b'a', 0xe0], &[0, b'a', 0xc0, 9]] {
-            assert_eq!(unpack(damaged, 9), None, "{damaged:?}");
+            assert_eq!(decompress_lzf(damaged, 9), None, "{damaged:?}");
         }
-        assert_eq!(unpack(&[0, b'a', 0xe0, 255, 0], 3), None, "longer than it says");
+        assert_eq!(decompress_lzf(&[0, b'a', 0xe0, 255, 0], 3), None, "longer than it says");
     }
 
     proptest! {

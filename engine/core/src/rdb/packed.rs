@@ -52,7 +52,7 @@ fn string(rest: &mut &[u8], len: impl FnOnce(&mut &[u8]) -> Option<u32>) -> Opti
 }
 
 fn listpack_element(rest: &mut &[u8]) -> Option<Vec<u8>> {
-    let before = rest.len();
+    let initial_len = rest.len();
     let element = match byte(rest)? {
         first @ 0..0x80 => digits(first),
         first @ 0x80..0xc0 => string(rest, |_| Some((first & 0x3f).into()))?,
@@ -66,7 +66,7 @@ fn listpack_element(rest: &mut &[u8]) -> Option<Vec<u8>> {
     };
     // The element's length follows in 7-bit groups. If all its bits are ones, some writers prepend
     // a group of zeros.
-    let group_count = (before - rest.len()).ilog2() as usize / 7 + 1;
+    let group_count = (initial_len - rest.len()).ilog2() as usize / 7 + 1;
     take(rest, group_count + usize::from(*rest.first()? == 0))?;
     Some(element)
 }
@@ -98,7 +98,7 @@ mod tests {
 
     use super::*;
 
-    fn words(packing: Packing, elements: &[u8]) -> String {
+    fn decoded(packing: Packing, elements: &[u8]) -> String {
         let bytes = [&vec![0; packing as usize], elements, &[END]].concat();
         String::from_utf8(packing.elements(&bytes, 99).unwrap().join(&b' ')).unwrap()
     }
@@ -106,10 +106,10 @@ mod tests {
     #[test]
     fn integers_of_each_width_become_digits() {
         let listpack = b"\x81a\x02\x7f\x01\xde\xd4\x02\xf1\x00\x80\x03\xf2\xff\xff\x7f\x04\xf3\xff\xff\xff\xff\x05\xe0\x01b\x03";
-        assert_eq!(words(Packing::Listpack, listpack), "a 127 -300 -32768 8388607 -1 b");
+        assert_eq!(decoded(Packing::Listpack, listpack), "a 127 -300 -32768 8388607 -1 b");
         let ziplist =
             b"\x00\x01a\x03\xfd\x02\xfe\x80\xfe\0\0\0\0\xc0\xd4\xfe\x08\xf0\0\0\x80\x05\x40\x01b";
-        assert_eq!(words(Packing::Ziplist, ziplist), "a 12 -128 -300 -8388608 b");
+        assert_eq!(decoded(Packing::Ziplist, ziplist), "a 12 -128 -300 -8388608 b");
     }
 
     #[test]
@@ -118,7 +118,7 @@ mod tests {
             let listpack =
                 [&[0xf0][..], &16_378_u32.to_le_bytes(), &[b'x'; 16_378], back, b"\x05\x01"]
                     .concat();
-            assert!(words(Packing::Listpack, &listpack).ends_with("x 5"));
+            assert!(decoded(Packing::Listpack, &listpack).ends_with("x 5"));
         }
     }
 

@@ -72,9 +72,9 @@ impl Writer {
     }
 
     fn write(&mut self, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
-        let before = out.len();
+        let start_len = out.len();
         write(out);
-        self.checksum.update(&out[before..]);
+        self.checksum.update(&out[start_len..]);
     }
 }
 

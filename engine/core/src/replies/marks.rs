@@ -71,8 +71,8 @@ impl<H: Copy + PartialEq> HoldMarks<H> {
         &mut self,
         output: &mut Vec<u8>,
         hold_state: impl Fn(DurablePoint) -> HoldState,
-        lost: impl Fn() -> Vec<u8>,
-        mut leave: impl FnMut(H, usize),
+        lost_reply: impl Fn() -> Vec<u8>,
+        mut on_released: impl FnMut(H, usize),
     ) -> usize {
         while let Some(mark) = self.marks.front().copied() {
             let hold_state = hold_state(mark.hold);
@@ -80,22 +80,22 @@ impl<H: Copy + PartialEq> HoldMarks<H> {
                 break;
             }
             self.marks.pop_front();
-            leave(mark.held, mark.reply_count);
+            on_released(mark.held, mark.reply_count);
             if hold_state == HoldState::Lost {
-                let errors = lost().repeat(mark.reply_count);
-                let (before, after) = (mark.end - mark.start, errors.len());
+                let errors = lost_reply().repeat(mark.reply_count);
+                let (old_len, new_len) = (mark.end - mark.start, errors.len());
                 output.splice(mark.start..mark.end, errors);
                 for later in &mut self.marks {
-                    later.start = later.start + after - before;
-                    later.end = later.end + after - before;
+                    later.start = later.start + new_len - old_len;
+                    later.end = later.end + new_len - old_len;
                 }
             }
         }
-        let free = self.marks.front().map_or(output.len(), |mark| mark.start);
+        let sendable_len = self.marks.front().map_or(output.len(), |mark| mark.start);
         for mark in &mut self.marks {
-            mark.start -= free;
-            mark.end -= free;
+            mark.start -= sendable_len;
+            mark.end -= sendable_len;
         }
-        free
+        sendable_len
     }
 }

@@ -93,7 +93,7 @@ struct Gathering<B> {
     is_failed: bool,
     /// True if the client has disabled replies (`CLIENT REPLY OFF`).
     is_mute: bool,
-    begun: B,
+    context: B,
 }
 
 /// The driver's context for a completed request, and the length of its reply in bytes.
@@ -137,11 +137,11 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     /// Prepares for a new reply. Call this before writing to the [`Replies::buffer`].
     #[inline]
     pub fn begin(&mut self) {
-        let before = match self.slots.back() {
+        let current_len = match self.slots.back() {
             None => self.output.len(),
             Some(slot) => slot.len(),
         };
-        if before >= SLOT_BYTES {
+        if current_len >= SLOT_BYTES {
             self.push(QueuedReply::Ready(Vec::new(), HoldMarks::default()));
         }
     }
@@ -182,12 +182,12 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     /// written first.
     #[inline]
     pub fn next_sequence(&self) -> u64 {
-        self.base + self.slots.len() as u64 - u64::from(self.ends_unused())
+        self.base + self.slots.len() as u64 - u64::from(self.has_unused_slot())
     }
 
     /// Returns true if the last slot is an empty buffer for a reply that turned out to be deferred.
     #[inline]
-    fn ends_unused(&self) -> bool {
+    fn has_unused_slot(&self) -> bool {
         matches!(self.slots.back(), Some(QueuedReply::Ready(bytes, _)) if bytes.is_empty())
     }
 
@@ -199,10 +199,10 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         protocol: Protocol,
         part_count: u32,
         is_mute: bool,
-        begun: B,
+        context: B,
     ) -> u64 {
         assert!(part_count > 0);
-        if self.ends_unused() {
+        if self.has_unused_slot() {
             self.slots.pop_back();
             self.held_bytes -= self.slots.back().map_or(0, QueuedReply::len);
         }
@@ -216,7 +216,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             bytes: Vec::new(),
             is_failed: false,
             is_mute,
-            begun,
+            context,
         }));
         self.base + self.slots.len() as u64 - 1
     }
@@ -244,7 +244,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             return None;
         }
         let reply = waiting.complete();
-        let complete = (waiting.begun.clone(), reply.len());
+        let complete = (waiting.context.clone(), reply.len());
         self.fill(index, QueuedReply::Ready(reply, HoldMarks::default()));
         Some(complete)
     }
@@ -260,7 +260,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         assert_eq!(waiting.gather, Gather::One, "a gathered reply comes in parts");
         all.extend(if waiting.is_mute { Vec::new() } else { pieces });
         let reply_bytes = all.iter().map(Vec::len).sum::<usize>();
-        let complete = (waiting.begun.clone(), reply_bytes);
+        let complete = (waiting.context.clone(), reply_bytes);
         self.fill(index, QueuedReply::Pieces(all, reply_bytes));
         complete
     }
@@ -308,14 +308,14 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         loop {
             let (len, spare_bytes) =
                 (self.output.len(), self.output.capacity() - self.output.len());
-            let is_left = |bytes: &Vec<u8>| {
+            let must_stay = |bytes: &Vec<u8>| {
                 let would_move = len >= OUTPUT_BYTES_MOVED_MAX && bytes.len() > spare_bytes;
                 len > 0 && (bytes.len() > COPIED_BYTES_MAX || would_move)
             };
             let is_last = self.slots.len() == 1;
             let (bytes, marks) = match self.slots.front_mut() {
                 None | Some(QueuedReply::Waiting(_) | QueuedReply::Shared(..)) => return,
-                Some(QueuedReply::Ready(bytes, _)) if is_left(bytes) => return,
+                Some(QueuedReply::Ready(bytes, _)) if must_stay(bytes) => return,
                 Some(QueuedReply::Ready(bytes, marks)) => {
                     let ready = (std::mem::take(bytes), std::mem::take(marks));
                     self.slots.pop_front();
@@ -324,11 +324,12 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
                 }
                 Some(QueuedReply::Streamed(pieces, ..)) if pieces.is_empty() => return,
                 Some(
-                    QueuedReply::Pieces(pieces, left) | QueuedReply::Streamed(pieces, left, _),
+                    QueuedReply::Pieces(pieces, remaining)
+                    | QueuedReply::Streamed(pieces, remaining, _),
                 ) => match pieces.front() {
-                    Some(piece) if is_left(piece) => return,
+                    Some(piece) if must_stay(piece) => return,
                     Some(piece) => {
-                        *left -= piece.len();
+                        *remaining -= piece.len();
                         (pieces.pop_front().unwrap_or_default(), HoldMarks::default())
                     }
                     None => {
@@ -385,15 +386,15 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         }
     }
 
-    /// Takes the output up to the first reply that is still held. Calls `leave` for each run of
+    /// Takes the output up to the first reply that is still held. Calls `on_released` for each run of
     /// replies whose hold was released.
     #[inline]
     pub fn take_output(
         &mut self,
         hold_state: impl Fn(DurablePoint) -> HoldState,
-        leave: impl FnMut(H, usize),
+        on_released: impl FnMut(H, usize),
     ) -> Vec<u8> {
-        let output = self.take_ready(hold_state, leave);
+        let output = self.take_ready(hold_state, on_released);
         self.flush();
         output
     }
@@ -402,7 +403,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     fn take_ready(
         &mut self,
         hold_state: impl Fn(DurablePoint) -> HoldState,
-        leave: impl FnMut(H, usize),
+        on_released: impl FnMut(H, usize),
     ) -> Vec<u8> {
         if self.marks.is_empty() {
             return std::mem::take(&mut self.output);
@@ -413,7 +414,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             Reply::new(&mut error, Protocol::Resp2).error(failure);
             error
         };
-        let len = self.marks.settle(&mut self.output, hold_state, lost, leave);
+        let len = self.marks.settle(&mut self.output, hold_state, lost, on_released);
         if len == self.output.len() {
             return std::mem::take(&mut self.output);
         }
@@ -464,8 +465,8 @@ mod tests {
     type Replies = super::Replies<u8, u8>;
 
     fn wait(replies: &mut Replies, gather: Gather, part_count: u32, is_mute: bool) -> u64 {
-        let begun = 0;
-        replies.wait(gather, Protocol::Resp2, part_count, is_mute, begun)
+        let context = 0;
+        replies.wait(gather, Protocol::Resp2, part_count, is_mute, context)
     }
 
     fn output(replies: &mut Replies) -> String {
@@ -632,15 +633,15 @@ mod tests {
             assert_eq!(replies.len(), written.len());
         }
         assert_eq!(replies.waiting_count(), 0);
-        let (mut left, mut output_count) = (Vec::new(), 0);
+        let (mut remaining, mut output_count) = (Vec::new(), 0);
         while !replies.is_drained() {
             let output = replies.take_output(|_| HoldState::Waiting, |_, _| {});
             assert!(output.len() < SLOT_BYTES + 60_000 && !output.is_empty());
-            left.extend(output);
+            remaining.extend(output);
             output_count += 1;
-            assert_eq!(replies.len(), written.len() - left.len());
+            assert_eq!(replies.len(), written.len() - remaining.len());
         }
-        assert!(left == written, "everything leaves, in order");
+        assert!(remaining == written, "everything leaves, in order");
         assert!((7..=20).contains(&output_count), "{output_count} outputs");
     }
 

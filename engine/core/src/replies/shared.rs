@@ -18,7 +18,7 @@ pub struct SharedFrame(Rc<Frame>);
 struct Frame {
     bytes: Vec<u8>,
     position: u64,
-    _weight: ChargeGuard,
+    _charge: ChargeGuard,
 }
 
 impl SharedFrame {
@@ -46,7 +46,7 @@ impl Frames {
     pub(crate) fn create(&mut self, bytes: Vec<u8>) -> SharedFrame {
         let (position, weight) = (self.position, self.live.charge(bytes.len()));
         self.position += bytes.len() as u64;
-        SharedFrame(Rc::new(Frame { bytes, position, _weight: weight }))
+        SharedFrame(Rc::new(Frame { bytes, position, _charge: weight }))
     }
 
     /// Returns the bytes of the frames that are still referenced.
@@ -118,11 +118,11 @@ impl Deferred {
         &self,
         replies: &Replies<B, H>,
     ) -> Option<SharedBacklog> {
-        let own = self
+        let deferred_backlog = self
             .frames
             .first()
             .map(|(_, frame)| SharedBacklog { bytes: 0, oldest: frame.position() });
-        let first = replies.shared_backlog().or(own)?;
+        let first = replies.shared_backlog().or(deferred_backlog)?;
         Some(SharedBacklog { bytes: first.bytes + self.shared_bytes, ..first })
     }
 
@@ -160,11 +160,11 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     fn copy_shared(&mut self, bytes_max: usize) {
         while self.output.len() < bytes_max {
             let (is_last, spare_bytes) = (self.slots.len() == 1, bytes_max - self.output.len());
-            let wanted = spare_bytes.min(self.len() - self.output.len());
+            let reserve_len = spare_bytes.min(self.len() - self.output.len());
             let Some(QueuedReply::Shared(frame, offset)) = self.slots.front_mut() else { return };
             let rest = &frame.bytes()[*offset..];
             let len = rest.len().min(spare_bytes);
-            self.output.reserve_exact(wanted);
+            self.output.reserve_exact(reserve_len);
             self.output.extend_from_slice(&rest[..len]);
             *offset += len;
             self.shared_bytes -= len;

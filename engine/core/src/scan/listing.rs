@@ -28,7 +28,7 @@ const PIECE_BYTES: usize = 256 << 10;
 const MATCH_STEPS_MAX: u64 = 5_000_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum ListingKind {
     Scan,
     ClusterScan,
     /// KEYS, with the maximum size of its reply in bytes.
@@ -38,7 +38,7 @@ enum Kind {
 /// One request that lists keys.
 #[derive(Debug)]
 pub struct Listing {
-    kind: Kind,
+    kind: ListingKind,
     pattern: Pattern,
     /// `Some(None)` for a Redis type that GridKV does not store.
     wanted_type: Option<Option<ValueType>>,
@@ -76,10 +76,10 @@ impl Listing {
     /// # Errors
     ///
     /// The Redis errors for an invalid cursor or option.
-    pub fn parse(words: &[impl AsRef<[u8]>], reply_bytes_max: usize) -> Result<Self, Failure> {
-        let (name, first) = (words[0].as_ref(), words[1].as_ref());
+    pub fn parse(args: &[impl AsRef<[u8]>], reply_bytes_max: usize) -> Result<Self, Failure> {
+        let (name, first) = (args[0].as_ref(), args[1].as_ref());
         let mut listing = Self {
-            kind: Kind::Scan,
+            kind: ListingKind::Scan,
             pattern: Pattern::new(b"*"),
             wanted_type: None,
             slot: None,
@@ -90,40 +90,40 @@ impl Listing {
             pieces: vec![Vec::new()],
         };
         if is_word(name, "KEYS") {
-            (listing.kind, listing.budget) = (Kind::Keys(reply_bytes_max), usize::MAX);
+            (listing.kind, listing.budget) = (ListingKind::Keys(reply_bytes_max), usize::MAX);
             listing.pattern = Pattern::new(first);
         } else if is_word(name, "SCAN") {
             let cursor = std::str::from_utf8(first).ok().and_then(|it| it.parse().ok());
             let cursor: Cursor = cursor.ok_or_else(|| Failure::text("ERR invalid cursor"))?;
             listing.next = cursor.token();
-            listing.parse_options(&words[2..])?;
+            listing.parse_options(&args[2..])?;
         } else {
-            listing.kind = Kind::ClusterScan;
-            listing.parse_options(&words[2..])?;
-            let begin = match first {
+            listing.kind = ListingKind::ClusterScan;
+            listing.parse_options(&args[2..])?;
+            let start = match first {
                 b"0" => listing.slot.map_or(Token::MIN, Slot::first),
                 _ => position_of(first).ok_or_else(|| Failure::text("ERR Invalid cursor"))?,
             };
-            if listing.slot.is_some_and(|slot| slot != begin.slot()) {
+            if listing.slot.is_some_and(|slot| slot != start.slot()) {
                 return Err(Failure::text("ERR Cursor slot mismatch with SLOT argument"));
             }
-            listing.next = Some(begin);
+            listing.next = Some(start);
         }
         Ok(listing)
     }
 
-    fn parse_options(&mut self, words: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
-        for pair in words.chunks(2) {
-            let [word, value] = pair else { return Err(Failure::Syntax) };
-            let (word, value) = (word.as_ref(), value.as_ref());
-            if is_word(word, "COUNT") {
+    fn parse_options(&mut self, args: &[impl AsRef<[u8]>]) -> Result<(), Failure> {
+        for pair in args.chunks(2) {
+            let [arg, value] = pair else { return Err(Failure::Syntax) };
+            let (arg, value) = (arg.as_ref(), value.as_ref());
+            if is_word(arg, "COUNT") {
                 let count = usize::try_from(integer(value)?).ok().filter(|count| *count > 0);
                 self.budget = count.ok_or(Failure::Syntax)?;
-            } else if is_word(word, "MATCH") {
+            } else if is_word(arg, "MATCH") {
                 self.pattern = Pattern::new(value);
-            } else if is_word(word, "TYPE") {
+            } else if is_word(arg, "TYPE") {
                 self.wanted_type = Some(parse_type(value)?);
-            } else if is_word(word, "SLOT") && self.kind == Kind::ClusterScan {
+            } else if is_word(arg, "SLOT") && self.kind == ListingKind::ClusterScan {
                 let slot = integer(value).ok().and_then(|it| Slot::new(it.try_into().ok()?));
                 let slot = slot.ok_or_else(|| Failure::text("ERR Invalid or out of range slot"))?;
                 if self.slot.replace(slot).is_some() {
@@ -143,16 +143,19 @@ impl Listing {
 
     /// Returns true for CLUSTERSCAN, which covers all keys regardless of the connection's scope.
     pub fn ignores_scope(&self) -> bool {
-        self.kind == Kind::ClusterScan
+        self.kind == ListingKind::ClusterScan
     }
 
-    /// Returns the next step, or `None` if the reply is complete. `enter` returns the first token
+    /// Returns the next step, or `None` if the reply is complete. `first_in_scope` returns the first token
     /// in the connection's scope at or after a given token.
-    pub fn poll_step(&mut self, enter: impl FnOnce(Token) -> Option<Token>) -> Option<NextStep> {
-        let is_asked = |token: &Token| self.slot.is_none_or(|slot| slot == token.slot());
-        self.next = self.next.and_then(enter).filter(is_asked);
+    pub fn poll_step(
+        &mut self,
+        first_in_scope: impl FnOnce(Token) -> Option<Token>,
+    ) -> Option<NextStep> {
+        let is_in_slot = |token: &Token| self.slot.is_none_or(|slot| slot == token.slot());
+        self.next = self.next.and_then(first_in_scope).filter(is_in_slot);
         let from = self.next?;
-        let is_full = self.key_bytes >= SCAN_BYTES && !matches!(self.kind, Kind::Keys(_));
+        let is_full = self.key_bytes >= SCAN_BYTES && !matches!(self.kind, ListingKind::Keys(_));
         // A request may end only at a position that a cursor can represent.
         if (self.budget == 0 || is_full) && Cursor::before(from).is_some() {
             return None;
@@ -176,7 +179,7 @@ impl Listing {
         }
         (self.next, self.budget) = (next, self.budget.saturating_sub(cost));
         self.key_bytes += keys.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
-        if matches!(self.kind, Kind::Keys(bytes_max) if self.key_bytes > bytes_max) {
+        if matches!(self.kind, ListingKind::Keys(bytes_max) if self.key_bytes > bytes_max) {
             return Err(Failure::text("ERR more keys than output_limit allows: use SCAN"));
         }
         let piece = self.pieces.last_mut().expect("a listing has a piece");
@@ -199,11 +202,11 @@ impl Listing {
         // The key count comes first in the reply but is known only at the end.
         let mut head = Vec::new();
         let mut reply = Reply::new(&mut head, Protocol::Resp2);
-        if !matches!(self.kind, Kind::Keys(_)) {
+        if !matches!(self.kind, ListingKind::Keys(_)) {
             let cursor = self.next.and_then(|token| Some((token.slot(), Cursor::before(token)?)));
             let cursor = match cursor {
                 None => "0".to_owned(),
-                Some((_, cursor)) if self.kind == Kind::Scan => cursor.to_string(),
+                Some((_, cursor)) if self.kind == ListingKind::Scan => cursor.to_string(),
                 Some((slot, cursor)) => {
                     format!("0-{{{}}}-{cursor}", TAGS[usize::from(slot.number())])
                 }
@@ -234,9 +237,9 @@ impl Pattern {
     pub fn matches(&self, key: &[u8]) -> bool {
         let Some(text) = &self.text else { return true };
         // Only one core uses the pattern at a time.
-        let mut left = self.steps_left.load(Ordering::Relaxed);
-        let found = glob::matches_within(text, key, &mut left);
-        self.steps_left.store(found.map_or(0, |_| left), Ordering::Relaxed);
+        let mut remaining = self.steps_left.load(Ordering::Relaxed);
+        let found = glob::matches_within(text, key, &mut remaining);
+        self.steps_left.store(found.map_or(0, |_| remaining), Ordering::Relaxed);
         found == Some(true)
     }
 }
@@ -244,24 +247,24 @@ impl Pattern {
 /// For each slot, a number whose digits are a hash tag of that slot.
 static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
     let mut tags = vec![0; Slot::all().count()];
-    let (mut left, mut number) = (tags.len(), 0_u32);
-    while left > 0 {
+    let (mut remaining, mut number) = (tags.len(), 0_u32);
+    while remaining > 0 {
         number += 1;
         let tag = &mut tags
             [usize::from(Slot::of(itoa::Buffer::new().format(number).as_bytes()).number())];
-        left -= usize::from(*tag == 0);
+        remaining -= usize::from(*tag == 0);
         *tag = number;
     }
     tags
 });
 
-fn parse_type(word: &[u8]) -> Result<Option<ValueType>, Failure> {
-    let known =
-        [ValueType::String, ValueType::Hash].into_iter().find(|it| is_word(word, it.name()));
-    if known.is_none() && !["list", "set", "zset", "stream"].iter().any(|it| is_word(word, it)) {
-        return Err(Failure::text(format!("ERR unknown type name '{}'", text(word))));
+fn parse_type(arg: &[u8]) -> Result<Option<ValueType>, Failure> {
+    let supported =
+        [ValueType::String, ValueType::Hash].into_iter().find(|it| is_word(arg, it.name()));
+    if supported.is_none() && !["list", "set", "zset", "stream"].iter().any(|it| is_word(arg, it)) {
+        return Err(Failure::text(format!("ERR unknown type name '{}'", text(arg))));
     }
-    Ok(known)
+    Ok(supported)
 }
 
 /// Returns the first token after a CLUSTERSCAN cursor.

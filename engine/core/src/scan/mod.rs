@@ -77,11 +77,11 @@ pub fn by_token(
     shards: &mut Shards,
     from: Token,
     budget: usize,
-    is_wanted: impl Fn(&[u8]) -> bool,
+    is_selected: impl Fn(&[u8]) -> bool,
 ) -> Result<ScanStep<Token>, Error> {
     let (shard, mut keys) = (shards.of(from), Vec::new());
     let next = shard.walk(from, budget, &mut |entry| {
-        if is_wanted(entry.key) {
+        if is_selected(entry.key) {
             keys.push(entry.key.to_vec());
         }
     })?;
@@ -112,11 +112,11 @@ const STEP_BYTES: usize = 1 << 20;
 /// ends at the earliest position at which one of them stopped.
 #[must_use]
 pub fn merge(steps: Vec<ScanStep<Vec<u8>>>) -> ScanStep<Vec<u8>> {
-    let mut stopped = steps.iter().filter_map(|(_, next)| next.as_ref()).min().cloned();
-    let mut all: Vec<Vec<u8>> = steps.into_iter().flat_map(|(keys, _)| keys).collect();
-    all.sort_unstable();
-    if let Some(stopped) = &stopped {
-        all.truncate(all.partition_point(|key| key < stopped));
+    let mut resume_at = steps.iter().filter_map(|(_, next)| next.as_ref()).min().cloned();
+    let mut merged: Vec<Vec<u8>> = steps.into_iter().flat_map(|(keys, _)| keys).collect();
+    merged.sort_unstable();
+    if let Some(resume_at) = &resume_at {
+        merged.truncate(merged.partition_point(|key| key < resume_at));
     }
     let mut bytes = 0;
     let has_enough = |key: &Vec<u8>| {
@@ -124,11 +124,11 @@ pub fn merge(steps: Vec<ScanStep<Vec<u8>>>) -> ScanStep<Vec<u8>> {
         bytes += key.len();
         has_enough
     };
-    if let Some(at) = all.iter().position(has_enough) {
-        stopped = Some(all.swap_remove(at));
-        all.truncate(at);
+    if let Some(at) = merged.iter().position(has_enough) {
+        resume_at = Some(merged.swap_remove(at));
+        merged.truncate(at);
     }
-    (all, stopped)
+    (merged, resume_at)
 }
 
 #[cfg(test)]

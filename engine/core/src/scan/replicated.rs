@@ -46,24 +46,24 @@ pub struct ReplicatedStep {
     quorums: Quorums,
     call: Call,
     unqueried: VecDeque<NodeId>,
-    answers_needed: usize,
+    replies_needed: usize,
     responders: Vec<NodeId>,
     // For each key, the nodes that returned it.
     holders: BTreeMap<Position, Vec<NodeId>>,
     /// The earliest position at which a node stopped. Later keys belong to the next step.
-    stopped: Option<Position>,
+    resume_at: Option<Position>,
     is_unordered: bool,
 }
 
 impl ReplicatedStep {
     /// Creates a step over about `budget` index slots in token order. In a large cluster, the step
-    /// ends at the first token for which `is_wanted` returns false.
+    /// ends at the first token for which `is_selected` returns false.
     pub fn by_token(
         state: ClusterState,
         quorums: Quorums,
         from: Token,
         budget: usize,
-        is_wanted: impl Fn(Token) -> bool,
+        is_selected: impl Fn(Token) -> bool,
     ) -> Self {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         let call = |to: Token| Call::Scan { from: from.0, to: to.0, budget };
@@ -78,14 +78,14 @@ impl ReplicatedStep {
             nodes
         };
         let (replicas, mut to) = (sorted(from), state.placement.run_end(from));
-        while let Some(next) = to.next().filter(|it| sorted(*it) == replicas && is_wanted(*it)) {
+        while let Some(next) = to.next().filter(|it| sorted(*it) == replicas && is_selected(*it)) {
             to = state.placement.run_end(next);
         }
         let mut step = Self::new(state, quorums, call(to));
-        step.answers_needed = quorums.to_read(replicas.len());
+        step.replies_needed = quorums.to_read(replicas.len());
         step.unqueried.retain(|node| replicas.contains(node));
         step.unqueried.make_contiguous().sort_by_key(|node| Some(*node) != step.state.own);
-        step.stopped = to.next().map(|token| (token, Vec::new()));
+        step.resume_at = to.next().map(|token| (token, Vec::new()));
         step
     }
 
@@ -102,10 +102,10 @@ impl ReplicatedStep {
             state,
             quorums,
             call,
-            answers_needed: usize::MAX,
+            replies_needed: usize::MAX,
             responders: Vec::new(),
             holders: BTreeMap::new(),
-            stopped: None,
+            resume_at: None,
             is_unordered: false,
         }
     }
@@ -114,13 +114,13 @@ impl ReplicatedStep {
     /// skipped.
     pub fn poll_call(&mut self) -> Option<(NodeId, Call)> {
         let node =
-            self.unqueried.pop_front().filter(|_| self.responders.len() < self.answers_needed)?;
+            self.unqueried.pop_front().filter(|_| self.responders.len() < self.replies_needed)?;
         Some((node, self.call.clone()))
     }
 
     /// Handles the reply of a node.
-    pub fn on_answer(&mut self, node: NodeId, answer: CallReply) {
-        let (keys, next) = match answer {
+    pub fn on_answer(&mut self, node: NodeId, reply: CallReply) {
+        let (keys, next) = match reply {
             CallReply::Keys(keys, next) => (keys, next.map(|next| (Token(next), Vec::new()))),
             CallReply::Range(keys, next) => (keys, next.map(|next| (Token::MIN, next))),
             other => return self.is_unordered |= other == CallReply::Unordered,
@@ -131,7 +131,7 @@ impl ReplicatedStep {
             let token = if is_by_token { self.state.placement.token(&key) } else { Token::MIN };
             self.holders.entry((token, key)).or_default().push(node);
         }
-        self.stopped = [self.stopped.take(), next].into_iter().flatten().min();
+        self.resume_at = [self.resume_at.take(), next].into_iter().flatten().min();
     }
 
     /// Returns true if a node does not keep its keys in byte order, in which case a step by key has
@@ -143,19 +143,20 @@ impl ReplicatedStep {
     /// Returns true if the replicas of the step's tokens differ between `state` and the start of
     /// the step, in which case the replies may be missing keys.
     pub fn is_outdated(&self, state: &ClusterState) -> bool {
-        let (before, now) = (&self.state.placement, &state.placement);
+        let (previous, current) = (&self.state.placement, &state.placement);
         let (from, end) = match self.call {
             Call::Scan { from, .. } => {
-                (Token(from), self.stopped.as_ref().map(|(token, _)| *token))
+                (Token(from), self.resume_at.as_ref().map(|(token, _)| *token))
             }
             _ => (Token::MIN, None),
         };
-        let after_run = |token: &Token| before.run_end(*token).min(now.run_end(*token)).next();
+        let after_run =
+            |token: &Token| previous.run_end(*token).min(current.run_end(*token)).next();
         let runs = std::iter::successors(Some(from), after_run);
         state.topology.epoch != self.state.topology.epoch
             && runs
                 .take_while(|token| end.is_none_or(|end| *token < end))
-                .any(|token| before.set(token).present() != now.set(token).present())
+                .any(|token| previous.set(token).present() != current.set(token).present())
     }
 
     /// Returns the keys whose tokens are wanted, in order, and the position at which to resume.
@@ -165,27 +166,28 @@ impl ReplicatedStep {
     /// [`Error::NotApplied`] if fewer replicas of some token have replied than a read requires.
     pub fn finish(
         self,
-        is_wanted: impl Fn(Token) -> bool,
+        is_selected: impl Fn(Token) -> bool,
     ) -> Result<(Vec<Candidate>, Option<Position>), Error> {
         let placement = &self.state.placement;
         match self.call {
             Call::Scan { from, .. } => {
-                self.check_quorum(Token(from), self.stopped.as_ref().map(|(token, _)| *token))?;
+                self.check_quorum(Token(from), self.resume_at.as_ref().map(|(token, _)| *token))?;
             }
             _ if self.responders.len() == self.state.topology.members.len() => {}
             _ => self.check_quorum(Token::MIN, None)?,
         }
         let is_before_stop =
-            |position: &Position| self.stopped.as_ref().is_none_or(|it| position < it);
-        let shown = self.holders.into_iter().take_while(|(position, _)| is_before_stop(position));
-        let candidates = shown.filter_map(|((_, key), holders)| {
+            |position: &Position| self.resume_at.as_ref().is_none_or(|it| position < it);
+        let in_range =
+            self.holders.into_iter().take_while(|(position, _)| is_before_stop(position));
+        let candidates = in_range.filter_map(|((_, key), holders)| {
             let token = placement.token(&key);
-            let mut asked =
+            let mut replied =
                 placement.replicas(token).iter().filter(|it| self.responders.contains(it));
-            let is_doubtful = asked.any(|it| !holders.contains(it));
-            is_wanted(token).then_some(Candidate { key, is_doubtful })
+            let is_doubtful = replied.any(|it| !holders.contains(it));
+            is_selected(token).then_some(Candidate { key, is_doubtful })
         });
-        Ok((candidates.collect(), self.stopped))
+        Ok((candidates.collect(), self.resume_at))
     }
 
     /// Checks that a read quorum has replied for every token in `from..end`.

@@ -21,13 +21,13 @@ pub fn digest(script: &[u8]) -> String {
 /// The scripts known to a node.
 #[derive(Debug, Default)]
 pub struct ScriptRegistry {
-    texts: Mutex<Texts>,
+    sources: Mutex<Sources>,
     /// Incremented whenever scripts are removed.
     generation: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct Texts {
+struct Sources {
     by_digest: BTreeMap<Vec<u8>, Arc<[u8]>>,
     /// Oldest first.
     digests: VecDeque<Vec<u8>>,
@@ -35,28 +35,28 @@ struct Texts {
 }
 
 impl ScriptRegistry {
-    fn texts(&self) -> MutexGuard<'_, Texts> {
-        self.texts.lock().unwrap_or_else(PoisonError::into_inner)
+    fn sources(&self) -> MutexGuard<'_, Sources> {
+        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn add(&self, text: &Arc<[u8]>) {
         let digest = digest(text).into_bytes();
-        let mut texts = self.texts();
-        if texts.by_digest.insert(digest.clone(), Arc::clone(text)).is_none() {
-            texts.bytes += text.len();
-            texts.digests.push_back(digest);
+        let mut sources = self.sources();
+        if sources.by_digest.insert(digest.clone(), Arc::clone(text)).is_none() {
+            sources.bytes += text.len();
+            sources.digests.push_back(digest);
         }
-        while texts.bytes > SCRIPT_BYTES_MAX
-            && let Some(oldest) = texts.digests.pop_front()
+        while sources.bytes > SCRIPT_BYTES_MAX
+            && let Some(oldest) = sources.digests.pop_front()
         {
-            texts.bytes -= texts.by_digest.remove(&oldest).map_or(0, |text| text.len());
+            sources.bytes -= sources.by_digest.remove(&oldest).map_or(0, |text| text.len());
             self.generation.fetch_add(1, Ordering::Release);
         }
     }
 
     /// Removes all scripts, on all cores.
     pub fn clear(&self) {
-        *self.texts() = Texts::default();
+        *self.sources() = Sources::default();
         self.generation.fetch_add(1, Ordering::Release);
     }
 }
@@ -72,7 +72,7 @@ pub struct ScriptCache {
 impl ScriptCache {
     /// Registers a script for all cores.
     pub fn add(&mut self, registry: &ScriptRegistry, text: &[u8]) {
-        self.follow(registry);
+        self.invalidate_if_stale(registry);
         if !self.added.contains(text) {
             let text = Arc::from(text);
             registry.add(&text);
@@ -89,18 +89,18 @@ impl ScriptCache {
         let unknown = || Failure::text("NOSCRIPT No matching script. Please use EVAL.");
         let mut digest = <[u8; 40]>::try_from(digest).map_err(|_| unknown())?;
         digest.make_ascii_lowercase();
-        self.follow(registry);
+        self.invalidate_if_stale(registry);
         if let Some(text) = self.by_digest.get(&digest[..]) {
             return Ok(Arc::clone(text));
         }
         // Copy the text, because cores that shared it would contend on its reference count.
         let text: Arc<[u8]> =
-            registry.texts().by_digest.get(&digest[..]).ok_or_else(unknown)?[..].into();
+            registry.sources().by_digest.get(&digest[..]).ok_or_else(unknown)?[..].into();
         self.by_digest.insert(digest.to_vec(), Arc::clone(&text));
         Ok(text)
     }
 
-    fn follow(&mut self, registry: &ScriptRegistry) {
+    fn invalidate_if_stale(&mut self, registry: &ScriptRegistry) {
         let generation = registry.generation.load(Ordering::Acquire);
         if self.generation != generation {
             *self = Self { generation, ..Self::default() };
@@ -117,9 +117,8 @@ mod tests {
         let registry = ScriptRegistry::default();
         let (mut one, mut other) = (ScriptCache::default(), ScriptCache::default());
         let name = digest(b"return 1").to_ascii_uppercase().into_bytes();
-        let crowd_out =
-            |registry: &ScriptRegistry| registry.add(&vec![b' '; SCRIPT_BYTES_MAX].into());
-        for drop_it in [ScriptRegistry::clear, crowd_out] {
+        let evict = |registry: &ScriptRegistry| registry.add(&vec![b' '; SCRIPT_BYTES_MAX].into());
+        for drop_it in [ScriptRegistry::clear, evict] {
             one.add(&registry, b"return 1");
             assert_eq!(*other.find(&registry, &name).unwrap(), *b"return 1");
             drop_it(&registry);

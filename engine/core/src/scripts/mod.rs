@@ -22,17 +22,17 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 /// `EVAL script numkeys [key ...] [argument ...]`
 pub(crate) fn eval(
     scope: &mut TransactionScope<'_>,
-    words: &[&[u8]],
+    args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    let count = integer(words[2])?;
+    let count = integer(args[2])?;
     let Ok(count) = usize::try_from(count) else {
         return Err(Failure::text("ERR Number of keys can't be negative"));
     };
-    let Some((keys, arguments)) = words[3..].split_at_checked(count) else {
+    let Some((keys, arguments)) = args[3..].split_at_checked(count) else {
         return Err(Failure::text("ERR Number of keys can't be greater than number of args"));
     };
-    scope.whole(|scope| run(scope, words[1], keys, arguments, reply))
+    scope.atomically(|scope| run(scope, args[1], keys, arguments, reply))
 }
 
 #[cfg(feature = "scripts")]

@@ -22,13 +22,13 @@ pub(crate) enum Effect {
     /// No effect, because the deletion target does not exist.
     DeletedNothing,
     /// The command needs the record and must be retried.
-    WantsRecord,
+    NeedsRecord,
     /// The command wrote this mutation.
     Wrote(Draft),
 }
 
 /// A savepoint of the writes in a shard's overlay.
-pub(crate) enum Saved {
+pub(crate) enum Savepoint {
     Nothing,
     /// A copy of the dry run's effect.
     DryRun(Effect),
@@ -61,7 +61,7 @@ impl DryRun {
 
     fn read(&mut self) -> Result<Option<Record<'_>>, Error> {
         if !self.is_known() {
-            self.effect = Effect::WantsRecord;
+            self.effect = Effect::NeedsRecord;
             return Err(Error::Busy);
         }
         Ok(self.record())
@@ -96,7 +96,7 @@ impl DryRun {
 
 impl Shard {
     /// Makes the next command a dry run.
-    pub(crate) fn begin_dry_run(&mut self, dry_run: DryRun) {
+    pub(crate) fn start_dry_run(&mut self, dry_run: DryRun) {
         assert!(self.overlay.is_none(), "a shard has one overlay at a time");
         self.overlay = Some(Overlay::DryRun(Box::new(dry_run)));
     }
@@ -107,28 +107,30 @@ impl Shard {
             unreachable!("a dry run is in progress")
         };
         // A dry run never waits for the store.
-        self.forget_wait();
+        self.discard_wait();
         dry_run.effect
     }
 
-    /// Creates a savepoint of the overlay, which must be ended with [`Shard::end_saved`].
-    pub(crate) fn save_overlay(&mut self) -> Saved {
+    /// Creates a savepoint of the overlay, which must be ended with [`Shard::end_savepoint`].
+    pub(crate) fn savepoint(&mut self) -> Savepoint {
         match &mut self.overlay {
-            None => Saved::Nothing,
-            Some(Overlay::DryRun(dry_run)) => Saved::DryRun(dry_run.effect.clone()),
-            Some(Overlay::WriteSet(writes)) => Saved::WriteSet(writes.mark()),
+            None => Savepoint::Nothing,
+            Some(Overlay::DryRun(dry_run)) => Savepoint::DryRun(dry_run.effect.clone()),
+            Some(Overlay::WriteSet(writes)) => Savepoint::WriteSet(writes.mark()),
         }
     }
 
     /// Ends a savepoint, either keeping or rolling back the writes made since.
-    pub(crate) fn end_saved(&mut self, saved: Saved, keeps: bool) {
+    pub(crate) fn end_savepoint(&mut self, saved: Savepoint, keeps_writes: bool) {
         match (&mut self.overlay, saved) {
-            (Some(Overlay::WriteSet(writes)), Saved::WriteSet(_)) if keeps => writes.keep(),
-            (Some(Overlay::WriteSet(writes)), Saved::WriteSet(mark)) => writes.roll_back(mark),
+            (Some(Overlay::WriteSet(writes)), Savepoint::WriteSet(_)) if keeps_writes => {
+                writes.keep()
+            }
+            (Some(Overlay::WriteSet(writes)), Savepoint::WriteSet(mark)) => writes.roll_back(mark),
             // The requested record must still be fetched.
             (Some(Overlay::DryRun(dry_run)), _)
-                if matches!(dry_run.effect, Effect::WantsRecord) => {}
-            (Some(Overlay::DryRun(dry_run)), Saved::DryRun(effect)) if !keeps => {
+                if matches!(dry_run.effect, Effect::NeedsRecord) => {}
+            (Some(Overlay::DryRun(dry_run)), Savepoint::DryRun(effect)) if !keeps_writes => {
                 dry_run.effect = effect;
             }
             _ => {}
@@ -164,7 +166,7 @@ impl Shard {
     /// Records that a deletion found nothing, unless the command has already written. In a cluster,
     /// the deletion must still supersede writes that it did not see.
     #[cold]
-    pub(crate) fn note_nothing_deleted(&mut self) {
+    pub(crate) fn record_nothing_deleted(&mut self) {
         if let Some(Overlay::DryRun(dry_run)) = &mut self.overlay
             && matches!(dry_run.effect, Effect::Nothing)
         {

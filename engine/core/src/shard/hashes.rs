@@ -37,13 +37,13 @@ impl std::fmt::Debug for Shard {
 impl<'a> ShardHash<'a> {
     /// Returns the value of a field, borrowed from the store.
     pub fn get(self, field: &[u8]) -> Result<Option<&'a [u8]>, Error> {
-        let (key, now) = (self.shard.own(self.key)?, self.shard.now);
+        let (key, now) = (self.shard.checked_key(self.key)?, self.shard.now);
         Ok(self.shard.read_hash(key)?.get(field, now).map(|field| field.value))
     }
 
     /// Returns the names and values of all fields in name order, borrowed from the store.
     pub fn all(self) -> Result<impl Iterator<Item = (&'a [u8], &'a [u8])>, Error> {
-        let (key, now) = (self.shard.own(self.key)?, self.shard.now);
+        let (key, now) = (self.shard.checked_key(self.key)?, self.shard.now);
         Ok(self.shard.read_hash(key)?.live(now).map(|field| (field.name, field.value)))
     }
 
@@ -57,14 +57,14 @@ impl<'a> ShardHash<'a> {
         self,
         fields: impl IntoIterator<Item = (&'f [u8], &'f [u8])>,
     ) -> Result<usize, Error> {
-        let key = self.shard.own(self.key)?;
+        let key = self.shard.checked_key(self.key)?;
         let set = |(name, value)| Edit::Set(Field { name, value, expires_at: None });
         self.shard.edit_hash(key, &mut fields.into_iter().map(set).collect())
     }
 
     /// Removes a field, and the key if that was its last field. Returns true if the field existed.
     pub fn delete(self, field: &[u8]) -> Result<bool, Error> {
-        let key = self.shard.own(self.key)?;
+        let key = self.shard.checked_key(self.key)?;
         self.shard.edit_hash(key, &mut smallvec![Edit::Remove(field)]).map(|count| count > 0)
     }
 
@@ -72,7 +72,7 @@ impl<'a> ShardHash<'a> {
     /// expiry, and an absent field counts as 0. Can also fail with [`Error::NotAnInteger`] or
     /// [`Error::Overflow`].
     pub fn increment(self, field: &[u8], delta: i64) -> Result<i64, Error> {
-        let key = self.shard.own(self.key)?;
+        let key = self.shard.checked_key(self.key)?;
         self.shard.add_to_field(key, field, delta)
     }
 }
@@ -160,18 +160,18 @@ impl Shard {
         edits.retain(|edit| matches!(edit, Edit::Set(_)) || fields.get(edit.name(), now).is_some());
         if edits.is_empty() {
             if deletes {
-                self.note_nothing_deleted();
+                self.record_nothing_deleted();
             }
             return Ok(0);
         }
-        let (before, after) =
+        let (old_count, remaining) =
             (fields.live_count(now), fields.write(edits, expires_at, Some(now), scratch));
-        if after == 0 {
+        if remaining == 0 {
             self.remove(key)?;
         } else {
             self.write_as(key, ValueType::Hash, scratch, expires_at)?;
         }
-        Ok(before.abs_diff(after))
+        Ok(old_count.abs_diff(remaining))
     }
 
     pub(crate) fn add_to_field(
@@ -203,16 +203,16 @@ impl Shard {
     ) -> Result<bool, Error> {
         self.check_protocol(VERSION_HASHES)?;
         let fields = Fields::of(value);
-        let of_record = fields.record_expiry(expires_at);
+        let record_expires_at = fields.record_expiry(expires_at);
         // In a cluster, the coordinator evaluates the expiry.
-        if of_record.is_some_and(|at| at <= self.now) && !self.is_dry_run() {
+        if record_expires_at.is_some_and(|at| at <= self.now) && !self.is_dry_run() {
             return self.remove(key);
         }
         if fields.key_expiry(expires_at) == expires_at {
-            return self.write_record(key, ValueType::Hash, value, of_record);
+            return self.write_record(key, ValueType::Hash, value, record_expires_at);
         }
         let mut new = Vec::new();
         fields.write(&[], expires_at, None, &mut new);
-        self.write_record(key, ValueType::Hash, &new, of_record)
+        self.write_record(key, ValueType::Hash, &new, record_expires_at)
     }
 }

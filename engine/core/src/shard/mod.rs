@@ -374,7 +374,7 @@ impl Shard {
     /// [`Error::WrongShard`], [`Error::WrongType`], [`Error::Read`].
     #[inline]
     pub fn get(&mut self, key: &[u8]) -> Result<Option<&[u8]>, Error> {
-        let key = self.own(key)?;
+        let key = self.checked_key(key)?;
         Ok(self.read(key)?.map(|record| record.value))
     }
 
@@ -425,7 +425,7 @@ impl Shard {
     ///
     /// As [`Shard::get`].
     pub fn get_versioned(&mut self, key: &[u8]) -> Result<Option<Versioned>, Error> {
-        let key = self.own(key)?;
+        let key = self.checked_key(key)?;
         Ok(self.read(key)?.map(Versioned::from))
     }
 
@@ -438,7 +438,7 @@ impl Shard {
     /// [`Error::DiskFull`], [`Error::LogFailed`]. The key is unchanged.
     #[inline]
     pub fn set(&mut self, key: &[u8], value: &[u8]) -> Result<(), Error> {
-        let key = self.own(key)?;
+        let key = self.checked_key(key)?;
         self.write(key, value, None).map(|_| ())
     }
 
@@ -454,7 +454,7 @@ impl Shard {
         value: &[u8],
         options: &SetOptions,
     ) -> Result<SetOutcome, Error> {
-        let key = self.own(key)?;
+        let key = self.checked_key(key)?;
         self.write_durability = options.durability.unwrap_or(self.durability);
         let result = self.set_if(key, value, options);
         self.write_durability = self.durability;
@@ -500,7 +500,7 @@ impl Shard {
     /// [`Error::WrongShard`]; with a store on disk also [`Error::Busy`], [`Error::DiskFull`],
     /// [`Error::LogFailed`]. The key is unchanged.
     pub fn delete(&mut self, key: &[u8]) -> Result<bool, Error> {
-        let key = self.own(key)?;
+        let key = self.checked_key(key)?;
         self.remove(key)
     }
 
@@ -510,7 +510,7 @@ impl Shard {
     ///
     /// As [`Shard::set`].
     pub fn compare_and_delete(&mut self, key: &[u8], version: Version) -> Result<bool, Error> {
-        let key = self.own(key)?;
+        let key = self.checked_key(key)?;
         self.remove_version(key, version)
     }
 
@@ -520,7 +520,7 @@ impl Shard {
     ///
     /// As [`Shard::set`].
     pub fn take(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
-        let key = self.own(key)?;
+        let key = self.checked_key(key)?;
         let value = self.read(key)?.map(|record| record.value.to_vec());
         self.remove(key)?;
         Ok(value)
@@ -533,7 +533,7 @@ impl Shard {
     ///
     /// As [`Shard::set`].
     pub fn append(&mut self, key: &[u8], suffix: &[u8]) -> Result<usize, Error> {
-        let key = self.own(key)?;
+        let key = self.checked_key(key)?;
         self.extend(key, suffix)
     }
 
@@ -543,7 +543,7 @@ impl Shard {
     ///
     /// [`Error::WrongShard`].
     pub fn exists(&mut self, key: &[u8]) -> Result<bool, Error> {
-        let key = self.own(key)?;
+        let key = self.checked_key(key)?;
         self.uses(key)
     }
 
@@ -554,7 +554,7 @@ impl Shard {
     ///
     /// [`Error::NotAnInteger`], [`Error::Overflow`], and as [`Shard::set`].
     pub fn increment(&mut self, key: &[u8], delta: i64) -> Result<i64, Error> {
-        let key = self.own(key)?;
+        let key = self.checked_key(key)?;
         self.add(key, delta)
     }
 
@@ -565,7 +565,7 @@ impl Shard {
     ///
     /// As [`Shard::get`].
     pub fn expires_at(&mut self, key: &[u8]) -> Result<Option<Option<WallTime>>, Error> {
-        let key = self.own(key)?;
+        let key = self.checked_key(key)?;
         Ok(self.inspect(key)?.map(|record| record.expires_at))
     }
 
@@ -575,7 +575,7 @@ impl Shard {
     ///
     /// As [`Shard::set`].
     pub fn expire(&mut self, key: &[u8], expiry: Expiry) -> Result<bool, Error> {
-        let key = self.own(key)?;
+        let key = self.checked_key(key)?;
         let expires_at = match expiry {
             Expiry::Never => None,
             Expiry::Keep => return self.has(key),
@@ -635,7 +635,7 @@ impl Shard {
     }
 
     /// Computes the token of a key, after checking that the current call may access it.
-    fn own<'k>(&self, bytes: &'k [u8]) -> Result<Key<'k>, Error> {
+    fn checked_key<'k>(&self, bytes: &'k [u8]) -> Result<Key<'k>, Error> {
         self.check_tag(bytes)?;
         let key = self.key(bytes);
         if self.range.contains(key.token) { Ok(key) } else { Err(Error::WrongShard) }

@@ -33,11 +33,11 @@ pub struct RequestId {
 impl RequestId {
     /// Creates the ID of the request with these arguments, `id` and `sequence` number.
     #[must_use]
-    pub fn new(id: &[u8], sequence: u64, words: &[&[u8]]) -> Self {
+    pub fn new(id: &[u8], sequence: u64, args: &[&[u8]]) -> Self {
         let mut request = Xxh3::new();
-        for word in words {
-            request.update(&(word.len() as u64).to_le_bytes());
-            request.update(word);
+        for arg in args {
+            request.update(&(arg.len() as u64).to_le_bytes());
+            request.update(arg);
         }
         Self { id: xxh3_128(id), sequence, request: request.digest() }
     }
@@ -64,10 +64,10 @@ impl Shard {
     ) -> Result<Vec<u8>, E> {
         self.check_protocol(VERSION_RECEIPTS)?;
         self.inspect(key)?;
-        match receipts_of(self.kept(key)).find(|it| it.id == id.id) {
-            Some(it) if it.sequence > id.sequence => return refuse(OnceRefusal::Superseded),
+        match receipts_of(self.raw_record(key)).find(|it| it.id == id.id) {
+            Some(it) if it.sequence > id.sequence => return reject(OnceRefusal::Superseded),
             Some(it) if it.sequence < id.sequence => {}
-            Some(it) if it.request != id.request => return refuse(OnceRefusal::OtherRequest),
+            Some(it) if it.request != id.request => return reject(OnceRefusal::OtherRequest),
             Some(it) => return Ok(it.answer.to_vec()),
             None => {}
         }
@@ -81,16 +81,16 @@ impl Shard {
     }
 
     fn add_receipt(&mut self, key: Key<'_>, id: RequestId, answer: &[u8]) -> Result<(), Error> {
-        let Some(record) = self.kept(key) else { return refuse(OnceRefusal::RemovesKey) };
+        let Some(record) = self.raw_record(key) else { return reject(OnceRefusal::RemovesKey) };
         if answer.len() > ANSWER_BYTES_MAX {
-            return refuse(OnceRefusal::AnswerTooLarge);
+            return reject(OnceRefusal::AnswerTooLarge);
         }
         let RequestId { id, sequence, request } = id;
         let new = Receipt { id, sequence, request, until: self.now + RETENTION, answer };
-        let (value_type, value, known) = receipts::split(record.value_type, record.value);
-        let all = known.filter(|it| it.id != id).chain([new]);
+        let (value_type, value, existing) = receipts::split(record.value_type, record.value);
+        let all = existing.filter(|it| it.id != id).chain([new]);
         let Some((value_type, value)) = receipts::join(value_type, value, all) else {
-            return refuse(OnceRefusal::Full);
+            return reject(OnceRefusal::Full);
         };
         let mutation = Mutation {
             value: Some(&value),
@@ -107,12 +107,13 @@ impl Shard {
         key: Key<'_>,
         mutation: Mutation<'_>,
     ) -> Result<bool, Error> {
-        let mut needed = receipts_of(self.kept(key)).filter(|it| it.until > self.now).peekable();
-        if needed.peek().is_none() {
+        let mut unexpired =
+            receipts_of(self.raw_record(key)).filter(|it| it.until > self.now).peekable();
+        if unexpired.peek().is_none() {
             return self.write_bytes(key, mutation);
         }
         let (value_type, value) =
-            receipts::join(mutation.value_type, mutation.value.unwrap_or_default(), needed)
+            receipts::join(mutation.value_type, mutation.value.unwrap_or_default(), unexpired)
                 .expect("a subset of a record's receipts fits");
         self.write_bytes(key, Mutation { value: Some(&value), value_type, ..mutation })
     }
@@ -120,20 +121,20 @@ impl Shard {
     /// Returns a copy of the record of `key` including its receipts, which a transaction must write
     /// back. Counts as an access.
     pub(crate) fn copy_record(&mut self, key: Key<'_>) -> Result<Option<Versioned>, Error> {
-        let shown = self.read_any(key)?.map(Versioned::from);
-        Ok(self.with_receipts(key).map(Versioned::from).or(shown))
+        let decoded = self.read_any(key)?.map(Versioned::from);
+        Ok(self.with_receipts(key).map(Versioned::from).or(decoded))
     }
 
     /// Returns the record of a key that was just read, if it has receipts.
     #[inline]
     pub(super) fn with_receipts(&self, key: Key<'_>) -> Option<Record<'_>> {
-        let kept = self.has_seen_receipts.get().then(|| self.kept(key))?;
-        kept.filter(|record| record.value_type == ValueType::WithReceipts)
+        let raw_record = self.has_seen_receipts.get().then(|| self.raw_record(key))?;
+        raw_record.filter(|record| record.value_type == ValueType::WithReceipts)
     }
 
     /// Returns the raw stored record if it is available without the disk or another node, as it is
     /// after a read.
-    fn kept(&self, key: Key<'_>) -> Option<Record<'_>> {
+    fn raw_record(&self, key: Key<'_>) -> Option<Record<'_>> {
         match &self.overlay {
             Some(Overlay::DryRun(dry_run)) => dry_run.record(),
             Some(Overlay::WriteSet(writes)) if writes.has(key.bytes) => writes.read(key.bytes),
@@ -153,6 +154,6 @@ impl Shard {
     }
 }
 
-fn refuse<T, E: From<Error>>(refusal: OnceRefusal) -> Result<T, E> {
+fn reject<T, E: From<Error>>(refusal: OnceRefusal) -> Result<T, E> {
     Err(Error::Once(refusal).into())
 }

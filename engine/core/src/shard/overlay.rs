@@ -68,7 +68,7 @@ pub(crate) struct WriteSet {
 #[derive(Debug)]
 struct Write {
     /// True if the transaction wrote this entry, false if it only read it.
-    is_new: bool,
+    is_written: bool,
     token: Token,
     /// The value. `None` deletes the key.
     value: Option<Vec<u8>>,
@@ -100,7 +100,15 @@ impl WriteSet {
             let value = record.map(|record| record.value);
             (
                 key,
-                Write { is_new: false, token, value, value_type, version, expires_at, saved_at: 0 },
+                Write {
+                    is_written: false,
+                    token,
+                    value,
+                    value_type,
+                    version,
+                    expires_at,
+                    saved_at: 0,
+                },
             )
         };
         let writes: BTreeMap<_, _> = found.into_iter().map(read).collect();
@@ -119,7 +127,7 @@ impl WriteSet {
 
     /// Returns the writes in the order in which they were made.
     pub(crate) fn into_written(self) -> Vec<Written> {
-        let new = self.writes.into_iter().filter(|(_, write)| write.is_new);
+        let new = self.writes.into_iter().filter(|(_, write)| write.is_written);
         let mut new: Vec<_> = new.collect();
         new.sort_unstable_by_key(|(_, write)| write.version);
         let written =
@@ -149,8 +157,8 @@ impl WriteSet {
 
     /// Rolls back the writes since the latest mark, which is `mark`.
     pub(super) fn roll_back(&mut self, mark: usize) {
-        for (key, before) in self.replaced.drain(mark..).rev() {
-            let dropped = match before {
+        for (key, previous) in self.replaced.drain(mark..).rev() {
+            let dropped = match previous {
                 Some(write) => self.writes.insert(key, write),
                 None => self.writes.remove(&key),
             };
@@ -177,21 +185,22 @@ impl WriteSet {
         check: impl FnOnce(usize) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let Mutation { key, value, value_type, version, expires_at } = *mutation;
-        let known = self.writes.get_mut(key);
+        let existing = self.writes.get_mut(key);
         // A rollback needs only the first version of a key after a mark.
-        let saved_at = known.as_ref().map_or(usize::MAX, |known| known.saved_at);
+        let saved_at = existing.as_ref().map_or(usize::MAX, |existing| existing.saved_at);
         let is_saved = |mark: &usize| {
-            saved_at >= *mark && self.replaced.get(saved_at).is_some_and(|(its, _)| its == key)
+            saved_at >= *mark
+                && self.replaced.get(saved_at).is_some_and(|(saved_key, _)| saved_key == key)
         };
         let must_save = !self.marks.last().is_none_or(is_saved);
-        let freed = known.as_ref().filter(|_| !must_save).map_or(0, |known| known.bytes());
+        let freed = existing.as_ref().filter(|_| !must_save).map_or(0, |existing| existing.bytes());
         let bytes = self.bytes - freed + value.map_or(0, <[u8]>::len);
         if bytes > self.bytes {
             check(bytes).inspect_err(|error| self.refusal = Some(error.clone()))?;
         }
         self.bytes = bytes;
         let write = Write {
-            is_new: true,
+            is_written: true,
             token,
             value: value.map(<[u8]>::to_vec),
             value_type,
@@ -199,12 +208,12 @@ impl WriteSet {
             expires_at,
             saved_at: if must_save { self.replaced.len() } else { saved_at },
         };
-        let before = match known {
-            Some(known) => Some(std::mem::replace(known, write)),
+        let previous = match existing {
+            Some(existing) => Some(std::mem::replace(existing, write)),
             None => self.writes.insert(key.to_vec(), write),
         };
         if must_save {
-            self.replaced.push((key.to_vec(), before));
+            self.replaced.push((key.to_vec(), previous));
         }
         Ok(())
     }
@@ -240,8 +249,9 @@ impl Shard {
         let limit = self
             .memory_limit
             .map_or(u64::MAX, |(limit, _)| limit.saturating_mul(self.count.into()));
-        let least = self.value_bytes_max.saturating_mul(2).saturating_add(SMALL_TRANSACTION_BYTES);
-        usize::try_from(limit).unwrap_or(usize::MAX).max(least)
+        let min_bytes =
+            self.value_bytes_max.saturating_mul(2).saturating_add(SMALL_TRANSACTION_BYTES);
+        usize::try_from(limit).unwrap_or(usize::MAX).max(min_bytes)
     }
 
     /// Checks that a transaction may hold `bytes` of values while the other transactions of this
@@ -255,9 +265,9 @@ impl Shard {
         if bytes <= SMALL_TRANSACTION_BYTES {
             return Ok(());
         }
-        let own = self.transaction_bytes_max();
-        let shared = own.saturating_mul(2).saturating_sub(concurrent_bytes);
-        let max_bytes = own.min(shared).max(SMALL_TRANSACTION_BYTES);
+        let single_max = self.transaction_bytes_max();
+        let shared = single_max.saturating_mul(2).saturating_sub(concurrent_bytes);
+        let max_bytes = single_max.min(shared).max(SMALL_TRANSACTION_BYTES);
         if bytes <= max_bytes { Ok(()) } else { Err(Error::TransactionOutOfMemory { max_bytes }) }
     }
 
@@ -339,7 +349,7 @@ impl Shard {
 
     /// Like [`Shard::admit`], for mutations that were already admitted once. If other writes have
     /// used their memory since, the store exceeds its limit by that amount.
-    pub(crate) fn admit_again(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<(), Error> {
+    pub(crate) fn readmit(&mut self, mutations: &[(Token, Mutation<'_>)]) -> Result<(), Error> {
         let admitted = self.admit(mutations);
         let (Err(Error::OutOfMemory { .. }), Some((bytes, eviction))) =
             (&admitted, self.memory_limit)
@@ -380,9 +390,9 @@ impl Shard {
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
         if self.overlay.is_some() {
-            let before = self.save_overlay();
+            let previous = self.savepoint();
             let result = work(self);
-            self.end_saved(before, result.is_ok());
+            self.end_savepoint(previous, result.is_ok());
             return result;
         }
         self.open_write_set();

@@ -51,7 +51,12 @@ impl RecordDecoder<'_> {
     fn key_expiry(&self, key: &[u8], record: Record<'_>) -> Option<WallTime> {
         let is_hash = record.value_type == ValueType::Hash;
         if self.changed.directory().is_tracked() {
-            self.changed.on_kept(key, is_hash.then_some(record.value), record.expires_at, self.now);
+            self.changed.on_cached(
+                key,
+                is_hash.then_some(record.value),
+                record.expires_at,
+                self.now,
+            );
         }
         // If the record has no expiry, neither has the key.
         if is_hash {

@@ -26,7 +26,7 @@ impl Shard {
         mutation: &Mutation<'_>,
     ) {
         self.replicated.ask(clock, context, source, token, ask, mutation);
-        self.note_appended();
+        self.refresh_appended();
     }
 
     /// Handles a store ticket that has become ready. Returns true if a coordinator's request was
@@ -38,9 +38,9 @@ impl Shard {
         wait: Wait,
         result: &Result<(), ReadError>,
     ) -> bool {
-        let is_its = self.replicated.on_ready(clock, context, wait.ticket, result);
-        self.note_appended();
-        is_its
+        let is_handled = self.replicated.on_ready(clock, context, wait.ticket, result);
+        self.refresh_appended();
+        is_handled
     }
 
     /// Releases the replies that have become durable. Call it after the store has advanced.
@@ -118,7 +118,7 @@ impl Shard {
         self.replicated.waiting_bytes()
     }
 
-    fn note_appended(&mut self) {
+    fn refresh_appended(&mut self) {
         if self.has_log {
             self.appended = self.replicated.store().appended();
         }
@@ -136,7 +136,7 @@ impl Shard {
         let cleared = self.replicated.clear_through(version);
         cleared.map_err(|refused| self.refused(refused))?;
         if self.has_log {
-            self.note_write();
+            self.on_write();
         }
         Ok(())
     }

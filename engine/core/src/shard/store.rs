@@ -40,8 +40,8 @@ impl Shard {
             return self.uses_tracked(key);
         }
         let found = self.replicated.store_mut().get(key.token, key.bytes, self.now);
-        let is_there = is_there(found);
-        is_there.map_err(|OnDisk| self.missing.record(key.token, key.bytes))
+        let is_present = is_present(found);
+        is_present.map_err(|OnDisk| self.missing.record(key.token, key.bytes))
     }
 
     /// [`Shard::uses`] for when a client may cache the result, which must then be invalidated when
@@ -58,7 +58,7 @@ impl Shard {
         let Some(expires_at) = expiry else {
             return self.inspect(key).map(|record| record.is_some());
         };
-        self.changed.on_kept(key.bytes, None, expires_at, self.now);
+        self.changed.on_cached(key.bytes, None, expires_at, self.now);
         Ok(true)
     }
 
@@ -73,7 +73,7 @@ impl Shard {
             self.request_from_disk(key)?;
         }
         let found = self.replicated.store().peek(key.token, key.bytes, self.now);
-        is_there(found).map_err(|OnDisk| self.missing.record(key.token, key.bytes))
+        is_present(found).map_err(|OnDisk| self.missing.record(key.token, key.bytes))
     }
 
     /// Writes a string. Returns true if it replaced a value. The caller must handle an expiry in
@@ -157,7 +157,7 @@ impl Shard {
     #[inline]
     pub fn remove(&mut self, key: Key<'_>) -> Result<bool, Error> {
         if !self.has(key)? {
-            self.note_nothing_deleted();
+            self.record_nothing_deleted();
             return Ok(false);
         }
         self.apply(key.token, deletion(key))
@@ -165,8 +165,8 @@ impl Shard {
 
     /// Deletes a key if its value still has `version`. Returns true if it was deleted.
     pub(crate) fn remove_version(&mut self, key: Key<'_>, version: Version) -> Result<bool, Error> {
-        let is_it = self.version_of(key)? == Some(version);
-        if is_it { self.remove(key) } else { Ok(false) }
+        let is_match = self.version_of(key)? == Some(version);
+        if is_match { self.remove(key) } else { Ok(false) }
     }
 
     /// Returns the version of the key's value, without loading it. Does not count as an access.
@@ -279,7 +279,7 @@ impl Shard {
         match self.replicated.apply(key.token, &mutation, self.now) {
             Ok(Applied::Won { replaced }) => {
                 if self.has_log {
-                    self.note_write();
+                    self.on_write();
                 }
                 Ok(replaced)
             }
@@ -315,8 +315,8 @@ impl Shard {
     /// Keeps the buffer for reuse. A buffer that has grown large is replaced by one of a fixed
     /// size, whose pages become resident only when used.
     pub(super) fn keep_scratch(&mut self, scratch: Vec<u8>) {
-        let is_kept = scratch.capacity() <= 128 << 10 || scratch.capacity() == SCRATCH_BYTES_MAX;
-        self.scratch = if is_kept { scratch } else { Vec::with_capacity(SCRATCH_BYTES_MAX) };
+        let is_reused = scratch.capacity() <= 128 << 10 || scratch.capacity() == SCRATCH_BYTES_MAX;
+        self.scratch = if is_reused { scratch } else { Vec::with_capacity(SCRATCH_BYTES_MAX) };
     }
 
     pub(crate) const fn effort(&self) -> &WorkBudget {
@@ -409,7 +409,7 @@ impl Shard {
             return Err(self.refused(error));
         }
         if self.has_log {
-            self.note_write();
+            self.on_write();
         }
         Ok(())
     }
@@ -475,7 +475,7 @@ impl Shard {
         }
     }
 
-    pub(super) fn note_write(&mut self) {
+    pub(super) fn on_write(&mut self) {
         self.appended = self.replicated.store().appended();
         if self.write_durability == Durability::Commit {
             if self.store_durability != Durability::Commit {
@@ -497,7 +497,7 @@ impl Shard {
     /// Holds this call's reply until its writes are durable, whichever attempt made them.
     pub(crate) fn hold_written(&mut self) {
         if self.has_log {
-            self.note_write();
+            self.on_write();
         }
     }
 
@@ -549,11 +549,11 @@ impl Shard {
         (self.overlay, self.tag) = (None, None);
         self.write_durability = self.durability;
         self.hold = None;
-        self.reading_ends();
+        self.end_reading();
     }
 
     /// Discards the waits of a call that will not be retried.
-    pub fn forget_wait(&mut self) {
+    pub fn discard_wait(&mut self) {
         if !self.missing.is_empty() {
             self.missing = Missing::default();
         }
@@ -565,13 +565,13 @@ impl Shard {
         assert!(!self.reads_now && self.pinned.is_empty(), "one call at a time");
         self.reads_now = true;
         let result = work(self);
-        self.reading_ends();
+        self.end_reading();
         result
     }
 
-    fn reading_ends(&mut self) {
+    fn end_reading(&mut self) {
         self.reads_now = false;
-        self.forget_wait();
+        self.discard_wait();
         for ticket in self.pinned.drain(..) {
             self.replicated.store_mut().release(ticket);
         }
@@ -685,7 +685,7 @@ const fn deletion(key: Key<'_>) -> Mutation<'_> {
 }
 
 /// Returns whether a lookup found a value, in memory or on disk.
-fn is_there(found: Lookup<'_>) -> Result<bool, OnDisk> {
+fn is_present(found: Lookup<'_>) -> Result<bool, OnDisk> {
     match found {
         Lookup::Found(_) | Lookup::OnDisk => Ok(true),
         Lookup::Absent => Ok(false),

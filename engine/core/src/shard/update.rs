@@ -52,7 +52,7 @@ impl Shard {
     ///
     /// As [`Shard::get`].
     pub fn get_aligned(&mut self, key: &[u8]) -> Result<Option<&[u8]>, Error> {
-        let (key, mut buffer) = (self.own(key)?, self.take_buffer());
+        let (key, mut buffer) = (self.checked_key(key)?, self.take_buffer());
         let found = self.read(key)?.map(|it| std::ptr::eq(align(it.value, &mut buffer), it.value));
         self.aligned = buffer;
         match found {
@@ -90,7 +90,7 @@ impl Shard {
         key: &[u8],
         change: impl FnOnce(Current<'_>) -> (Update, T),
     ) -> Result<T, Error> {
-        let (key, now, mut buffer) = (self.own(key)?, self.now, self.take_buffer());
+        let (key, now, mut buffer) = (self.checked_key(key)?, self.now, self.take_buffer());
         let record = self.read(key)?;
         let value = record.map(|record| align(record.value, &mut buffer));
         let current = Current { value, expires_at: record.and_then(|it| it.expires_at), now };

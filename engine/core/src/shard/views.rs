@@ -53,9 +53,9 @@ impl Shard {
             match store.walk(from, LOADED_SLOTS, WallTime::EPOCH, &mut |it| {
                 views.borrow_mut().insert(it.token, it.key, it.expires_at);
             }) {
-                Step::Done(after) => {
+                Step::Done(resume_at) => {
                     tickets.drain(..).for_each(|ticket| store.release(ticket));
-                    next = after;
+                    next = resume_at;
                 }
                 Step::Loading(ticket) => loop {
                     store.turn(Instant::ZERO);

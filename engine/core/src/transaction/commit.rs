@@ -47,7 +47,7 @@ impl Commit {
             return Ok(());
         }
         if self.done_count == 0 {
-            self.done_count = self.begin(shards)?;
+            self.done_count = self.admit_and_apply(shards)?;
         }
         // Without a log, a crash cannot expose a partial commit, so a large one is spread over
         // several event loop iterations.
@@ -83,17 +83,23 @@ impl Commit {
         }
         let stamp = |shard: &mut Shard| shard.stamp(&self.writes);
         let by_shard: ByShard<'_> = shards.iter_mut().map(stamp).collect();
-        let admit = if self.is_prepared { Shard::admit_again } else { Shard::admit };
-        shards.iter_mut().zip(&by_shard).try_for_each(|(shard, its)| admit(shard, its))?;
+        let admit = if self.is_prepared { Shard::readmit } else { Shard::admit };
+        shards
+            .iter_mut()
+            .zip(&by_shard)
+            .try_for_each(|(shard, mutations)| admit(shard, mutations))?;
         Ok(by_shard)
     }
 
     /// Admits the writes, and applies them if they must be applied together or fit into this
     /// iteration. Returns the number applied.
-    fn begin(&self, shards: &mut Shards) -> Result<usize, Error> {
+    fn admit_and_apply(&self, shards: &mut Shards) -> Result<usize, Error> {
         let by_shard = self.admit(shards)?;
         if shards.have_logs() || writes_per_tick(&self.writes) == self.writes.len() {
-            shards.iter_mut().zip(&by_shard).for_each(|(shard, its)| shard.apply_all(its));
+            shards
+                .iter_mut()
+                .zip(&by_shard)
+                .for_each(|(shard, mutations)| shard.apply_all(mutations));
             shards.effort().add(self.writes.iter().map(cost).sum());
             return Ok(self.writes.len());
         }

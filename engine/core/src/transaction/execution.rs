@@ -91,7 +91,7 @@ pub(crate) struct Stop {
 }
 
 /// A key of the transaction, with the copy of its record.
-struct WantedKey {
+struct TransactionKey {
     found: KeyRecord,
     needs_value: bool,
     is_copied: bool,
@@ -112,7 +112,7 @@ pub(crate) struct Execution {
     pub(crate) concurrent_bytes: usize,
     /// Sorted by token, and therefore by core. They move into the overlay when the transaction
     /// runs.
-    keys: Vec<WantedKey>,
+    keys: Vec<TransactionKey>,
     /// The bytes of the values copied or written.
     value_bytes: usize,
     overlay: Option<WriteSet>,
@@ -131,22 +131,22 @@ impl Execution {
         keys.sort_unstable();
         keys.dedup_by_key(|(token, key, _)| (*token, *key));
         let mut stops: SmallVec<[Stop; 2]> = SmallVec::new();
-        for own in keys.chunk_by(|a, b| shards.core_of(a.0) == shards.core_of(b.0)) {
+        for on_core in keys.chunk_by(|a, b| shards.core_of(a.0) == shards.core_of(b.0)) {
             let first = stops.last().map_or(0, |stop| stop.keys.end);
-            stops.push(Stop::new(shards.core_of(own[0].0), first..first + own.len()));
+            stops.push(Stop::new(shards.core_of(on_core[0].0), first..first + on_core.len()));
         }
         if stops.is_empty() {
             // Scripts without keys still need a shard to run on.
             stops.push(Stop::new(shards.core_of(Token::MIN), 0..0));
         }
-        let wanted = keys.into_iter().map(|(token, key, is_blind)| WantedKey {
+        let transaction_keys = keys.into_iter().map(|(token, key, is_blind)| TransactionKey {
             found: KeyRecord { key: key.to_vec(), token, record: None },
             needs_value: !is_blind,
             is_copied: false,
         });
         Box::new(Self {
             id,
-            keys: wanted.collect(),
+            keys: transaction_keys.collect(),
             access: transaction.access(),
             transaction,
             stops,
@@ -215,8 +215,8 @@ impl Execution {
     /// After [`Error::Busy`], call it again.
     pub(crate) fn copy(&mut self, core: usize, shards: &mut Shards) -> Result<(), Failure> {
         let (range, mut is_complete) = (self.stop(core).keys.clone(), true);
-        let mut left = self.keys[range].iter_mut().filter(|key| !key.is_copied);
-        for key in &mut left {
+        let mut uncopied = self.keys[range].iter_mut().filter(|key| !key.is_copied);
+        for key in &mut uncopied {
             let shard = shards.of(key.found.token);
             self.now = self.now.max(shard.now());
             match key.copy(shard, self.access) {
@@ -229,7 +229,7 @@ impl Execution {
                 break;
             }
         }
-        is_complete &= left.next().is_none();
+        is_complete &= uncopied.next().is_none();
         self.check_size(self.value_bytes)?;
         if is_complete { Ok(()) } else { Err(Error::Busy.into()) }
     }
@@ -246,19 +246,19 @@ impl Execution {
         let shard = shards.iter_mut().next().expect("the core of a key has a shard");
         let mut overlay = self.overlay.take().unwrap_or_else(|| {
             self.now = self.now.max(shard.now());
-            WriteSet::of(self.keys.drain(..).map(|WantedKey { mut found, .. }| {
+            WriteSet::of(self.keys.drain(..).map(|TransactionKey { mut found, .. }| {
                 found.record.take_if(|record| record.expires_at.is_some_and(|at| at <= self.now));
                 found
             }))
         });
         overlay.concurrent_bytes = self.concurrent_bytes;
-        let present = shard.now();
+        let saved_now = shard.now();
         shard.set_now(self.now);
         let run = |shard: &mut Shard| {
             self.transaction.resume(TransactionScope::shard(shard), &mut self.progress)
         };
-        let ran = shard.with_write_set(&mut overlay, run);
-        shard.set_now(present);
+        let result = shard.with_write_set(&mut overlay, run);
+        shard.set_now(saved_now);
         self.value_bytes = overlay.bytes();
         assert!(!shard.must_retry(), "a transaction accesses only its declared keys");
         self.check_size(self.progress.out.len())?;
@@ -269,7 +269,7 @@ impl Execution {
                 "OOM the reply of the transaction exceeds 'maxmemory'; nothing was written",
             ));
         }
-        if let Err(error) = ran {
+        if let Err(error) = result {
             self.overlay = (error == Error::Busy).then_some(overlay);
             return Err(error.into());
         }
@@ -309,7 +309,7 @@ impl Stop {
     }
 }
 
-impl WantedKey {
+impl TransactionKey {
     /// Copies the record and returns the number of bytes copied. A value that is not needed is not
     /// loaded.
     fn copy(&mut self, shard: &mut Shard, access: Access) -> Result<usize, Error> {

@@ -45,13 +45,13 @@ use crate::shard::{Key, Shard};
 pub type Words<'w> = SmallVec<[&'w [u8]; 8]>;
 
 #[derive(Debug)]
-struct Queued {
+struct QueuedCommand {
     command: &'static Command,
     /// The command that the client sent. It differs from `command` if it was translated.
     named: &'static Command,
     /// The end index of the request's arguments, which start where those of the previous request
     /// end.
-    word_end: usize,
+    args_end: usize,
     /// The reply, if it is known before the transaction runs.
     reply: Option<Vec<u8>>,
 }
@@ -63,7 +63,7 @@ pub struct Transaction {
     bytes: Vec<u8>,
     /// The end offset of each argument.
     ends: Vec<usize>,
-    requests: Vec<Queued>,
+    requests: Vec<QueuedCommand>,
     /// True if the replies form the reply to an EXEC.
     is_multi: bool,
     /// The permissions of the transaction's scripts. `None` grants all. The caller checks the other
@@ -145,11 +145,16 @@ impl Transaction {
     /// Adds a request. `command` is the command to run, and `named` is the one that the client
     /// sent.
     pub fn push(&mut self, command: &'static Command, named: &'static Command, words: &[&[u8]]) {
-        for word in words {
-            self.bytes.extend_from_slice(word);
+        for arg in words {
+            self.bytes.extend_from_slice(arg);
             self.ends.push(self.bytes.len());
         }
-        self.requests.push(Queued { command, named, word_end: self.ends.len(), reply: None });
+        self.requests.push(QueuedCommand {
+            command,
+            named,
+            args_end: self.ends.len(),
+            reply: None,
+        });
     }
 
     /// Returns true if any request runs a script.
@@ -164,7 +169,7 @@ impl Transaction {
 
     /// Returns how the transaction accesses its keys.
     pub(crate) fn access(&self) -> Access {
-        let reads = |it: &Queued| it.reply.is_some() || it.command.access() == Access::Read;
+        let reads = |it: &QueuedCommand| it.reply.is_some() || it.command.access() == Access::Read;
         if self.requests.iter().all(reads) { Access::Read } else { Access::Write }
     }
 
@@ -189,12 +194,12 @@ impl Transaction {
 
     /// Returns the arguments of a request, including the command name.
     pub fn words(&self, index: usize) -> Words<'_> {
-        let first = index.checked_sub(1).map_or(0, |before| self.requests[before].word_end);
-        let word = |number: usize| {
-            let start = number.checked_sub(1).map_or(0, |before| self.ends[before]);
+        let first = index.checked_sub(1).map_or(0, |previous| self.requests[previous].args_end);
+        let arg = |number: usize| {
+            let start = number.checked_sub(1).map_or(0, |previous| self.ends[previous]);
             &self.bytes[start..self.ends[number]]
         };
-        (first..self.requests[index].word_end).map(word).collect()
+        (first..self.requests[index].args_end).map(arg).collect()
     }
 
     /// Sets the reply of a request that does not run with the others, because it has already run or
@@ -217,8 +222,8 @@ impl Transaction {
     /// Returns the keys that the transaction uses or watches, possibly with duplicates. The flag is
     /// true if the key's value is needed.
     pub fn keys(&self) -> impl Iterator<Item = (&[u8], bool)> {
-        let open = (0..self.request_count()).filter(|index| self.reply(*index).is_none());
-        let used = open.flat_map(|index| {
+        let unreplied = (0..self.request_count()).filter(|index| self.reply(*index).is_none());
+        let used = unreplied.flat_map(|index| {
             let (command, words) = (self.command(index), self.words(index));
             let needs_value = command.needs_values(words.len());
             command.keys_of(&words).into_iter().map(move |key| (key, needs_value))
@@ -230,7 +235,7 @@ impl Transaction {
     #[cfg(feature = "commands")]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.bytes.len() + self.ends.len() * 8);
-        for (index, Queued { named, .. }) in self.requests.iter().enumerate() {
+        for (index, QueuedCommand { named, .. }) in self.requests.iter().enumerate() {
             let name = matches!(named.run, Run::Digest).then(|| digest(self.words(index)[1]));
             let mut words = self.words(index);
             if let Some(name) = &name {

@@ -101,12 +101,12 @@ impl HashHandle {
         let fields: Vec<(Vec<u8>, Vec<u8>)> =
             fields.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
         let bytes = fields.iter().map(|(name, value)| name.len() + value.len()).sum();
-        let words = || (!fields.is_empty()).then(|| equivalent::set_fields(&self.key, &fields));
-        let hooks = self.handle.as_command(words, equivalent::length);
+        let arguments = || (!fields.is_empty()).then(|| equivalent::set_fields(&self.key, &fields));
+        let hooks = self.handle.as_command(arguments, equivalent::length);
         let set = move |shard: &mut Shard, key: &[u8]| {
             shard.hash(key).set_all(fields.iter().map(|(name, value)| (&name[..], &value[..])))
         };
-        self.handle.with_owner(self.writing(bytes), set, hooks).await
+        self.handle.on_owner_with(self.write_work(bytes), set, hooks).await
     }
 
     /// Removes a field, and the key if it was the last one. Returns true if the field existed.
@@ -119,9 +119,9 @@ impl HashHandle {
         let hooks = self
             .handle
             .as_command(|| Some(equivalent::delete_field(&self.key, &field)), equivalent::flag);
-        let work = self.writing(field.len());
+        let work = self.write_work(field.len());
         let delete = move |shard: &mut Shard, key: &[u8]| shard.hash(key).delete(&field);
-        self.handle.with_owner(work, delete, hooks).await
+        self.handle.on_owner_with(work, delete, hooks).await
     }
 
     /// Adds `delta` to the decimal integer in a field and returns the new value. A missing field
@@ -132,15 +132,15 @@ impl HashHandle {
     /// [`Error::NotAnInteger`], [`Error::Overflow`], and the errors of [`HashHandle::set`].
     pub async fn increment(&self, field: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         let field = field.as_ref().to_vec();
-        let words = || Some(equivalent::increment_field(&self.key, &field, delta));
+        let arguments = || Some(equivalent::increment_field(&self.key, &field, delta));
         let (hooks, work) =
-            (self.handle.as_command(words, equivalent::integer), self.writing(field.len()));
+            (self.handle.as_command(arguments, equivalent::integer), self.write_work(field.len()));
         let add = move |shard: &mut Shard, key: &[u8]| shard.hash(key).increment(&field, delta);
-        self.handle.with_owner(work, add, hooks).await
+        self.handle.on_owner_with(work, add, hooks).await
     }
 
     /// Describes a write to this hash with `bytes` of payload.
-    fn writing(&self, bytes: usize) -> KeyWork {
+    fn write_work(&self, bytes: usize) -> KeyWork {
         KeyWork { access: Access::Write, key: self.key.clone(), bytes }
     }
 }

@@ -19,7 +19,7 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::equivalent::{self, Equivalent, Words};
 use gridkv_core::error::Error;
 use gridkv_core::job::{
-    Access, JobHeader, JobResult, ReplicationHooks, once, repeatable, repeatable_about,
+    Access, JobHeader, JobResult, ReplicationHooks, once, repeatable, repeatable_with_key,
 };
 use gridkv_core::machine::{Core, OnEnd};
 use gridkv_core::resp::Value;
@@ -51,7 +51,7 @@ pub(crate) struct KeyWork {
 pub struct Handle {
     node: Arc<Node>,
     /// True if the handle serves a client command, which runs to completion even during shutdown.
-    outlasts_closing: bool,
+    survives_shutdown: bool,
     level: Level,
 }
 
@@ -64,13 +64,13 @@ impl std::fmt::Debug for Handle {
 
 impl Handle {
     pub(crate) fn new(node: &Arc<Node>) -> Self {
-        Self { node: Arc::clone(node), outlasts_closing: false, level: Level::Quorum }
+        Self { node: Arc::clone(node), survives_shutdown: false, level: Level::Quorum }
     }
 
     /// Creates a handle for client commands. A command that has started is not interrupted when the
     /// node begins to shut down.
-    pub(crate) fn of_command(node: &Arc<Node>) -> Self {
-        Self { node: Arc::clone(node), outlasts_closing: true, level: Level::Quorum }
+    pub(crate) fn for_command(node: &Arc<Node>) -> Self {
+        Self { node: Arc::clone(node), survives_shutdown: true, level: Level::Quorum }
     }
 
     /// Returns a handle that uses this consistency level in a cluster. Read-modify-write calls are
@@ -102,7 +102,7 @@ impl Handle {
         let bytes = value.len();
         let set = move |shard: &mut Shard, key: &[u8]| shard.set(key, &value);
         let header = KeyWork { access: Access::Write, key: key.as_ref().to_vec(), bytes };
-        self.with_owner(header, set, ReplicationHooks::default()).await
+        self.on_owner_with(header, set, ReplicationHooks::default()).await
     }
 
     /// Sets `key` to a value with the expiry in `options`, if the condition in `options` holds. The
@@ -125,7 +125,7 @@ impl Handle {
             ..self.as_command(words, equivalent::outcome)
         };
         let set = move |shard: &mut Shard, key: &[u8]| shard.set_with(key, &value, &options);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes }, set, hooks).await
+        self.on_owner_with(KeyWork { access: Access::Write, key, bytes }, set, hooks).await
     }
 
     /// Writes `value` only if the key's current version is `version`. Keeps the key's expiry.
@@ -157,7 +157,7 @@ impl Handle {
         let delete = |shard: &mut Shard, key: &[u8]| shard.delete(key);
         let key = key.as_ref().to_vec();
         let hooks = self.as_command(|| Some(equivalent::delete(&key)), equivalent::flag);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, delete, hooks).await
+        self.on_owner_with(KeyWork { access: Access::Write, key, bytes: 0 }, delete, hooks).await
     }
 
     /// Atomically returns the value of `key` and sets its expiry, for example to implement sliding
@@ -171,7 +171,7 @@ impl Handle {
         key: impl AsRef<[u8]>,
         expiry: Expiry,
     ) -> Result<Option<Vec<u8>>, Error> {
-        let touch = move |shard: &mut Shard, key: &[u8]| {
+        let get_and_touch = move |shard: &mut Shard, key: &[u8]| {
             let value = shard.get(key)?.map(<[u8]>::to_vec);
             if value.is_some() {
                 shard.expire(key, expiry)?;
@@ -181,7 +181,8 @@ impl Handle {
         let key = key.as_ref().to_vec();
         let words = || equivalent::get_and_expire(&key, expiry);
         let hooks = self.as_command(words, equivalent::value);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, touch, hooks).await
+        self.on_owner_with(KeyWork { access: Access::Write, key, bytes: 0 }, get_and_touch, hooks)
+            .await
     }
 
     /// Atomically deletes `key` and returns its value. Of several concurrent callers, only one gets
@@ -194,7 +195,7 @@ impl Handle {
         let take = |shard: &mut Shard, key: &[u8]| shard.take(key);
         let key = key.as_ref().to_vec();
         let hooks = self.as_command(|| Some(equivalent::take(&key)), equivalent::value);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, take, hooks).await
+        self.on_owner_with(KeyWork { access: Access::Write, key, bytes: 0 }, take, hooks).await
     }
 
     /// Deletes `key` only if its current version is `version`. Returns true if it was deleted.
@@ -227,7 +228,7 @@ impl Handle {
         let words = || Some(equivalent::append(&key, &suffix));
         let hooks = self.as_command(words, equivalent::length);
         let append = move |shard: &mut Shard, key: &[u8]| shard.append(key, &suffix);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes }, append, hooks).await
+        self.on_owner_with(KeyWork { access: Access::Write, key, bytes }, append, hooks).await
     }
 
     /// Adds `delta` to the decimal integer stored at `key` and returns the new value. A missing key
@@ -241,7 +242,7 @@ impl Handle {
         let key = key.as_ref().to_vec();
         let words = || Some(equivalent::increment(&key, delta));
         let hooks = self.as_command(words, equivalent::integer);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, add, hooks).await
+        self.on_owner_with(KeyWork { access: Access::Write, key, bytes: 0 }, add, hooks).await
     }
 
     /// Sets or removes the expiry of `key`. Returns true if the key exists.
@@ -253,7 +254,7 @@ impl Handle {
         let expire = move |shard: &mut Shard, key: &[u8]| shard.expire(key, expiry);
         let key = key.as_ref().to_vec();
         let hooks = self.as_command(|| equivalent::expire(&key, expiry), equivalent::flag);
-        self.with_owner(KeyWork { access: Access::Write, key, bytes: 0 }, expire, hooks).await
+        self.on_owner_with(KeyWork { access: Access::Write, key, bytes: 0 }, expire, hooks).await
     }
 
     /// Like [`Handle::run_on_all`], but also allowed in a cluster, where it sees only the local
@@ -264,17 +265,17 @@ impl Handle {
         work: impl Fn(&mut Shard) -> T + Clone + Send + 'static,
     ) -> Result<Vec<T>, Error> {
         let core_count = self.node.layout.core_count;
-        let mut answers = Vec::with_capacity(core_count);
+        let mut receivers = Vec::with_capacity(core_count);
         for core in 0..core_count {
             let work = work.clone();
-            let each = move |shards: &mut Shards| {
+            let run_on_each = move |shards: &mut Shards| {
                 shards.iter_mut().map(|shard| shard.reading_now(&work)).collect::<Vec<_>>()
             };
-            answers.push(self.start_on_shards(core, access, each).await?);
+            receivers.push(self.start_on_shards(core, access, run_on_each).await?);
         }
         let mut results = Vec::with_capacity(usize::from(self.node.layout.shard_count));
-        for answer in answers {
-            results.extend(answer.await.map_err(|_| Error::Interrupted)??);
+        for result_receiver in receivers {
+            results.extend(result_receiver.await.map_err(|_| Error::Interrupted)??);
         }
         Ok(results)
     }
@@ -351,12 +352,13 @@ impl Handle {
     pub(crate) async fn transact(
         &self,
         core: usize,
-        begin: impl FnOnce(&mut Core, OnEnd) + Send + 'static,
+        start_transaction: impl FnOnce(&mut Core, OnEnd) + Send + 'static,
     ) -> Result<Vec<u8>, Failure> {
         let (sender, reply) = oneshot::async_channel();
         // The receiver may have been dropped.
         let on_end = move |result| drop(sender.send(result));
-        let call = move |state: &mut CoreState| begin(&mut state.core, Box::new(on_end));
+        let call =
+            move |state: &mut CoreState| start_transaction(&mut state.core, Box::new(on_end));
         self.post(core, Message::Call(Box::new(call))).await?;
         reply.await.map_err(|_| Error::Interrupted)?
     }
@@ -407,7 +409,8 @@ impl Handle {
         key: Vec<u8>,
         work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        self.with_owner(KeyWork { access, key, bytes: 0 }, work, ReplicationHooks::default()).await
+        self.on_owner_with(KeyWork { access, key, bytes: 0 }, work, ReplicationHooks::default())
+            .await
     }
 
     /// In a cluster, builds the equivalent command so that the call can be forwarded to another
@@ -422,7 +425,7 @@ impl Handle {
     }
 
     /// Like [`Handle::on_owner`], for work that holds `bytes` of payload in addition to the key.
-    async fn with_owner<T: Send + 'static>(
+    async fn on_owner_with<T: Send + 'static>(
         &self,
         KeyWork { access, key, bytes }: KeyWork,
         mut work: impl FnMut(&mut Shard, &[u8]) -> Result<T, Error> + Send + 'static,
@@ -431,13 +434,13 @@ impl Handle {
         let token = self.token_of(&key);
         let header = JobHeader { access, key: key.clone(), level: self.level, bytes };
         let work = move |shards: &mut Shards| work(shards.of(token), &key);
-        let (job, answer) = repeatable_about(header, Some(token), work, hooks);
+        let (job, result_receiver) = repeatable_with_key(header, Some(token), work, hooks);
         let core = self.node.layout.core_of(token);
         self.post(core, Message::Job(job)).await?;
         // An interrupted read has no effect, so its outcome is never unknown.
         let is_read = access == Access::Read;
-        let interrupted = |_| if is_read { self.stopped(core) } else { Error::Interrupted };
-        self.wait_for(answer).await.map_err(interrupted)?
+        let interrupted = |_| if is_read { self.stopped_error(core) } else { Error::Interrupted };
+        self.wait_for(result_receiver).await.map_err(interrupted)?
     }
 
     /// Runs `work` with the shards of a core, and reruns it if it has to wait for the disk. Before
@@ -447,8 +450,8 @@ impl Handle {
         core: usize,
         work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let answer = self.start_retry_on(core, work).await?;
-        self.wait_for(answer).await.map_err(|_| Error::Interrupted)?
+        let result_receiver = self.start_retry_on(core, work).await?;
+        self.wait_for(result_receiver).await.map_err(|_| Error::Interrupted)?
     }
 
     /// Posts retryable `work` to a core and returns the receiver of its result.
@@ -457,9 +460,9 @@ impl Handle {
         core: usize,
         work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
     ) -> Result<oneshot::AsyncReceiver<Result<T, Error>>, Error> {
-        let (job, answer) = repeatable(work);
+        let (job, result_receiver) = repeatable(work);
         self.post(core, Message::Job(job)).await?;
-        Ok(answer)
+        Ok(result_receiver)
     }
 
     /// Runs `work` once with the shards of a core. Returns its result when its writes are durable.
@@ -468,13 +471,16 @@ impl Handle {
         core: usize,
         work: impl FnOnce(&mut Shards) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let answer = self.start_on_shards(core, Access::Local, work).await?;
-        self.wait_for(answer).await.map_err(|_| Error::Interrupted)?
+        let result_receiver = self.start_on_shards(core, Access::Local, work).await?;
+        self.wait_for(result_receiver).await.map_err(|_| Error::Interrupted)?
     }
 
     /// Waits for a result from a core, spinning first if configured. See `spin::wait_for`.
-    pub(crate) fn wait_for<F: Future + Unpin>(&self, answer: F) -> impl Future<Output = F::Output> {
-        spin::wait_for(self.node.config.idle, answer)
+    pub(crate) fn wait_for<F: Future + Unpin>(
+        &self,
+        result_receiver: F,
+    ) -> impl Future<Output = F::Output> {
+        spin::wait_for(self.node.config.idle, result_receiver)
     }
 
     /// Like [`Handle::on_shards`], for work that may access any key. It waits until no key is
@@ -484,8 +490,8 @@ impl Handle {
         core: usize,
         work: impl FnOnce(&mut Shards) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let answer = self.start_on_shards(core, Access::Any, work).await?;
-        self.wait_for(answer).await.map_err(|_| Error::Interrupted)?
+        let result_receiver = self.start_on_shards(core, Access::Any, work).await?;
+        self.wait_for(result_receiver).await.map_err(|_| Error::Interrupted)?
     }
 
     /// Posts `work` to a core and returns the receiver of its result.
@@ -495,9 +501,9 @@ impl Handle {
         access: Access,
         work: impl FnOnce(&mut Shards) -> T + Send + 'static,
     ) -> Result<JobResult<T>, Error> {
-        let (job, answer) = once(access, work);
+        let (job, result_receiver) = once(access, work);
         self.post(core, Message::Job(job)).await?;
-        Ok(answer)
+        Ok(result_receiver)
     }
 
     /// Runs `work` on a core. It must not write to the shards.
@@ -527,7 +533,7 @@ impl Handle {
     /// Rejects a call that could never complete.
     #[inline]
     fn check_usable(&self) -> Result<(), Error> {
-        if !self.outlasts_closing && self.node.closed.load(Ordering::Acquire) {
+        if !self.survives_shutdown && self.node.closed.load(Ordering::Acquire) {
             Err(Error::Closed)
         } else if !self.node.process.is_current() {
             Err(Error::Forked)
@@ -542,11 +548,11 @@ impl Handle {
     pub(crate) async fn post(&self, core: usize, message: Message) -> Result<(), Error> {
         self.check_usable()?;
         check_yielding().await?;
-        self.node.ports[core].post(message).await.map_err(|_| self.stopped(core))
+        self.node.ports[core].post(message).await.map_err(|_| self.stopped_error(core))
     }
 
     /// Returns the error for a core that no longer accepts calls.
-    fn stopped(&self, core: usize) -> Error {
+    fn stopped_error(&self, core: usize) -> Error {
         if self.node.closed.load(Ordering::Acquire) {
             Error::Closed
         } else {
@@ -560,13 +566,13 @@ impl Handle {
         work: impl FnOnce(&mut C) -> T + Clone + Send + 'static,
     ) -> Result<Vec<T>, Error> {
         let core_count = self.node.layout.core_count;
-        let mut answers = Vec::with_capacity(core_count);
+        let mut receivers = Vec::with_capacity(core_count);
         for core in 0..core_count {
-            answers.push(self.start_on_core(core, work.clone()).await?);
+            receivers.push(self.start_on_core(core, work.clone()).await?);
         }
         let mut results = Vec::with_capacity(core_count);
-        for answer in answers {
-            results.push(answer.await.map_err(|_| Error::Interrupted)?);
+        for result_receiver in receivers {
+            results.push(result_receiver.await.map_err(|_| Error::Interrupted)?);
         }
         Ok(results)
     }

@@ -63,11 +63,11 @@ impl Once {
     ///
     /// [`Error::Once`], [`Error::NotUpgraded`], and the errors of [`Handle::increment`].
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
-        let id = self.request(&[b"increment", &delta.to_le_bytes()]);
+        let id = self.request_id(&[b"increment", &delta.to_le_bytes()]);
         let add = move |shard: &mut Shard, key: &[u8]| {
             Ok(shard.increment(key, delta)?.to_le_bytes().into())
         };
-        self.run(key.as_ref(), id, 0, add).await.and_then(sized).map(i64::from_le_bytes)
+        self.run(key.as_ref(), id, 0, add).await.and_then(number_bytes).map(i64::from_le_bytes)
     }
 
     /// Adds `delta` to the integer in a hash field. An ID applies to the entire key, so each field
@@ -84,11 +84,11 @@ impl Once {
     ) -> Result<i64, Error> {
         let field = field.into();
         let (id, bytes) =
-            (self.request(&[b"increment_field", &field, &delta.to_le_bytes()]), field.len());
+            (self.request_id(&[b"increment_field", &field, &delta.to_le_bytes()]), field.len());
         let add = move |shard: &mut Shard, key: &[u8]| {
             Ok(shard.hash(key).increment(&field, delta)?.to_le_bytes().into())
         };
-        self.run(key.as_ref(), id, bytes, add).await.and_then(sized).map(i64::from_le_bytes)
+        self.run(key.as_ref(), id, bytes, add).await.and_then(number_bytes).map(i64::from_le_bytes)
     }
 
     /// Appends to the value of `key`. A retry returns the length in bytes after the first call.
@@ -102,11 +102,11 @@ impl Once {
         suffix: impl Into<Vec<u8>>,
     ) -> Result<usize, Error> {
         let suffix = suffix.into();
-        let (id, bytes) = (self.request(&[b"append", &suffix]), suffix.len());
+        let (id, bytes) = (self.request_id(&[b"append", &suffix]), suffix.len());
         let append = move |shard: &mut Shard, key: &[u8]| {
             Ok((shard.append(key, &suffix)? as u64).to_le_bytes().into())
         };
-        let len = self.run(key.as_ref(), id, bytes, append).await.and_then(sized)?;
+        let len = self.run(key.as_ref(), id, bytes, append).await.and_then(number_bytes)?;
         Ok(u64::from_le_bytes(len) as usize)
     }
 
@@ -123,8 +123,9 @@ impl Once {
         options: SetOptions,
     ) -> Result<bool, Error> {
         let value = value.into();
-        let terms = format!("{:?}", (&options.condition, options.expiry));
-        let (id, bytes) = (self.request(&[b"set_with", &value, terms.as_bytes()]), value.len());
+        let encoded_options = format!("{:?}", (&options.condition, options.expiry));
+        let (id, bytes) =
+            (self.request_id(&[b"set_with", &value, encoded_options.as_bytes()]), value.len());
         let set = move |shard: &mut Shard, key: &[u8]| {
             Ok(vec![u8::from(
                 shard.set_with(key, &value, &options)? != SetOutcome::ConditionFailed,
@@ -145,11 +146,11 @@ impl Once {
         mut change: impl FnMut(Current<'_>) -> (Update, Vec<u8>) + Send + 'static,
     ) -> Result<Vec<u8>, Error> {
         let update = move |shard: &mut Shard, key: &[u8]| closure::update(shard, key, &mut change);
-        self.run(key.as_ref(), self.request(&[b"update_with"]), 0, update).await
+        self.run(key.as_ref(), self.request_id(&[b"update_with"]), 0, update).await
     }
 
-    fn request(&self, words: &[&[u8]]) -> RequestId {
-        RequestId::new(&self.id, self.sequence, words)
+    fn request_id(&self, arguments: &[&[u8]]) -> RequestId {
+        RequestId::new(&self.id, self.sequence, arguments)
     }
 
     /// Runs `work` on the core that owns `key`, unless a result is already stored for `id`.
@@ -164,11 +165,11 @@ impl Once {
             shard.once(shard.key(key), id, |shard| work(shard, key))
         };
         let header = KeyWork { access: Access::Write, key: key.to_vec(), bytes };
-        self.handle.with_owner(header, once, ReplicationHooks::default()).await
+        self.handle.on_owner_with(header, once, ReplicationHooks::default()).await
     }
 }
 
 /// Converts a stored result to the bytes of a number.
-fn sized(answer: Vec<u8>) -> Result<[u8; 8], Error> {
-    answer.try_into().map_err(|_| Error::Once(gridkv_core::error::OnceRefusal::OtherRequest))
+fn number_bytes(stored: Vec<u8>) -> Result<[u8; 8], Error> {
+    stored.try_into().map_err(|_| Error::Once(gridkv_core::error::OnceRefusal::OtherRequest))
 }

@@ -53,10 +53,10 @@ impl Handle {
     ///
     /// As [`Handle::get`].
     pub async fn get_versioned(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
-        let copy = |hit: &Hit<'_>| {
+        let extract = |hit: &Hit<'_>| {
             Some(hit.value()?.map(|it| Versioned::new(it, hit.version, hit.expires_at)))
         };
-        self.read(key, copy, Shard::get_versioned).await
+        self.read(key, extract, Shard::get_versioned).await
     }
 
     /// Returns true if `key` exists.
@@ -80,8 +80,8 @@ impl Handle {
     ) -> Result<Option<Option<Duration>>, Error> {
         let expiry =
             self.read(key, |hit| Some(hit.value_len().map(|_| hit.expires_at)), Shard::expires_at);
-        let left = |at: WallTime| at.saturating_since(wall_time());
-        Ok(expiry.await?.map(|at| at.map(left)))
+        let remaining = |at: WallTime| at.saturating_since(wall_time());
+        Ok(expiry.await?.map(|at| at.map(remaining)))
     }
 
     /// Returns the value of `key`. If the key does not exist, computes the value with `load` and
@@ -107,7 +107,7 @@ impl Handle {
             match self.get(key).await? {
                 Some(value) => return Ok(value),
                 None if permit.is_some() => break,
-                None => permit = self.node.loads.begin_or_wait(key).await,
+                None => permit = self.node.loads.acquire_or_wait(key).await,
             }
         }
         let value = load.await?;
@@ -118,16 +118,16 @@ impl Handle {
         })
     }
 
-    /// Reads a key from the read index with `here`, or else on its core with `on_core`.
+    /// Reads a key from the read index with `from_index`, or else on its core with `on_core`.
     #[inline]
     async fn read<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
-        here: impl FnOnce(&Hit<'_>) -> Option<T>,
+        from_index: impl FnOnce(&Hit<'_>) -> Option<T>,
         on_core: fn(&mut Shard, &[u8]) -> Result<T, Error>,
     ) -> Result<T, Error> {
-        match self.read_shared(key.as_ref(), here) {
-            Some(found) => Ok(found),
+        match self.read_shared(key.as_ref(), from_index) {
+            Some(value) => Ok(value),
             // Boxed to keep this future small, because callers move it before polling it.
             None => Box::pin(self.on_owner(Access::Read, key.as_ref().to_vec(), on_core)).await,
         }
@@ -135,7 +135,7 @@ impl Handle {
 
     /// Returns true if reads through this handle may be served on the calling thread.
     #[inline]
-    pub(crate) fn may_share(&self) -> bool {
+    pub(crate) fn allows_shared_reads(&self) -> bool {
         !self.node.index_readers.is_empty() && (!self.is_replicated() || self.level == Level::One)
     }
 
@@ -144,10 +144,10 @@ impl Handle {
     pub(crate) fn read_shared<T>(
         &self,
         key: &[u8],
-        copy: impl FnOnce(&Hit<'_>) -> Option<T>,
+        extract: impl FnOnce(&Hit<'_>) -> Option<T>,
     ) -> Option<T> {
         let node = &*self.node;
-        if !self.may_share() {
+        if !self.allows_shared_reads() {
             return None;
         }
         self.check_usable().ok()?;
@@ -160,7 +160,7 @@ impl Handle {
         if is_sampled() && hit.sample() {
             node.ports[node.layout.core_of(token)].bell().ring();
         }
-        copy(&hit)
+        extract(&hit)
     }
 }
 
@@ -171,7 +171,7 @@ fn is_sampled() -> bool {
     thread_local! {
         static SKIP_COUNT: Cell<u8> = const { Cell::new(SAMPLED_ONE_IN / 2) };
     }
-    let left = SKIP_COUNT.get().checked_sub(1);
-    SKIP_COUNT.set(left.unwrap_or_else(|| fastrand::u8(..SAMPLED_ONE_IN * 2 - 1)));
-    left.is_none()
+    let remaining = SKIP_COUNT.get().checked_sub(1);
+    SKIP_COUNT.set(remaining.unwrap_or_else(|| fastrand::u8(..SAMPLED_ONE_IN * 2 - 1)));
+    remaining.is_none()
 }

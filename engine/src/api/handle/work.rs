@@ -1,13 +1,13 @@
 //! Application closures and tasks that run on the core that owns the data.
 
 use gridkv_core::error::Error;
-use gridkv_core::job::{Access, JobHeader, ReplicationHooks, repeatable_about};
+use gridkv_core::job::{Access, JobHeader, ReplicationHooks, repeatable_with_key};
 use gridkv_core::shard::{Current, Shard, Update};
 use gridkv_core::shards::Shards;
 
 use super::Handle;
 use crate::api::closure;
-use crate::api::local::{JoinHandle, Local, report};
+use crate::api::local::{JoinHandle, Local, run_and_report};
 use crate::runtime::mailbox::Message;
 use crate::runtime::state::CoreState;
 
@@ -72,7 +72,7 @@ impl Handle {
         key: impl AsRef<[u8]>,
         change: impl FnMut(Option<&[u8]>) -> (Option<Vec<u8>>, T) + Send + 'static,
     ) -> Result<T, Error> {
-        self.update_with(key, closure::keeping_expiry(change)).await
+        self.update_with(key, closure::with_expiry_kept(change)).await
     }
 
     /// Like [`Handle::update`], but `change` also receives the current time and sets the expiry.
@@ -139,10 +139,14 @@ impl Handle {
         let key = key.as_ref().to_vec();
         let work =
             move |shards: &mut Shards| Ok(closure::transaction(shards.of(token), &key, &mut work));
-        let (job, answer) =
-            repeatable_about(JobHeader::ANYTHING, Some(token), work, ReplicationHooks::default());
+        let (job, receiver) = repeatable_with_key(
+            JobHeader::ANYTHING,
+            Some(token),
+            work,
+            ReplicationHooks::default(),
+        );
         self.post(core, Message::Job(job)).await?;
-        self.wait_for(answer).await.map_err(|_| Error::Interrupted)??
+        self.wait_for(receiver).await.map_err(|_| Error::Interrupted)??
     }
 
     /// Spawns a task on the core that owns `key`, where it accesses that core's keys without a
@@ -180,15 +184,15 @@ impl Handle {
         task: impl FnOnce(Local) -> F + Send + 'static,
     ) -> Result<JoinHandle<T>, Error> {
         let core = self.node.layout.core_of(self.token_of(key.as_ref()));
-        let (sender, answer) = oneshot::async_channel();
+        let (sender, receiver) = oneshot::async_channel();
         // The task's calls keep working while the engine shuts down.
-        let handle = Self { outlasts_closing: true, ..self.clone() };
+        let handle = Self { survives_shutdown: true, ..self.clone() };
         let start = move |state: &mut CoreState| {
             let local = Local::new(handle, state.shard_access());
-            state.tasks.spawn_service(report(async { task(local).await }, sender));
+            state.tasks.spawn_service(run_and_report(async { task(local).await }, sender));
         };
         self.post(core, Message::Call(Box::new(start))).await?;
-        Ok(JoinHandle { answer })
+        Ok(JoinHandle { receiver })
     }
 
     /// Runs `work` once for each shard, on all cores in parallel. Returns the results in shard

@@ -27,7 +27,7 @@ type TokenStep<P = Token> = Result<(Vec<Vec<u8>>, Option<P>), Error>;
 
 /// The remaining part of a scan.
 #[derive(Clone, Debug, Default)]
-struct Rest {
+struct Remainder {
     keys: KeyRange,
     /// The next token, if the store does not maintain key order.
     token: Option<Token>,
@@ -66,7 +66,7 @@ impl Handle {
     #[must_use]
     pub fn keys(&self) -> Keys {
         let handle = self.clone();
-        Keys { handle, found: VecDeque::new(), rest: Some(Rest::default()), step: None }
+        Keys { handle, found: VecDeque::new(), remainder: Some(Remainder::default()), step: None }
     }
 
     /// Returns one page, of at most a few thousand keys, of a scan over the keys that start with
@@ -95,13 +95,13 @@ impl Handle {
 pub struct Keys {
     handle: Handle,
     found: VecDeque<Vec<u8>>,
-    rest: Option<Rest>,
-    step: Option<Pin<Box<dyn Future<Output = TokenStep<Rest>> + Send>>>,
+    remainder: Option<Remainder>,
+    step: Option<Pin<Box<dyn Future<Output = TokenStep<Remainder>> + Send>>>,
 }
 
 impl std::fmt::Debug for Keys {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Keys").field("rest", &self.rest).finish_non_exhaustive()
+        f.debug_struct("Keys").field("rest", &self.remainder).finish_non_exhaustive()
     }
 }
 
@@ -109,7 +109,7 @@ impl Keys {
     /// Restricts the scan to keys that start with `prefix`; see [`Keys::range`].
     #[must_use]
     pub fn prefix(mut self, prefix: impl Into<Vec<u8>>) -> Self {
-        self.rest = Some(Rest { keys: KeyRange::of_prefix(prefix.into()), token: None });
+        self.remainder = Some(Remainder { keys: KeyRange::of_prefix(prefix.into()), token: None });
         self
     }
 
@@ -147,7 +147,7 @@ impl Keys {
             Bound::Excluded(key) => Some(key.as_ref().to_vec()),
             Bound::Unbounded => None,
         };
-        self.rest = Some(Rest { keys: KeyRange { first, end }, token: None });
+        self.remainder = Some(Remainder { keys: KeyRange { first, end }, token: None });
         self
     }
 
@@ -173,13 +173,13 @@ impl Keys {
             if let Some(key) = self.found.pop_front() {
                 return Poll::Ready(Some(Ok(key)));
             }
-            let Some(rest) = &self.rest else { return Poll::Ready(None) };
-            let begin = || Box::pin(step_over(self.handle.clone(), rest.clone())) as _;
-            let in_flight: &mut Pin<Box<_>> = self.step.get_or_insert_with(begin);
+            let Some(remainder) = &self.remainder else { return Poll::Ready(None) };
+            let start = || Box::pin(step_remainder(self.handle.clone(), remainder.clone())) as _;
+            let in_flight: &mut Pin<Box<_>> = self.step.get_or_insert_with(start);
             let found = ready!(in_flight.as_mut().poll(context));
             self.step = None;
             match found {
-                Ok((keys, rest)) => (self.found, self.rest) = (keys.into(), rest),
+                Ok((keys, remainder)) => (self.found, self.remainder) = (keys.into(), remainder),
                 Err(error) => return Poll::Ready(Some(Err(error))),
             }
         }
@@ -265,16 +265,17 @@ impl Iterator for BlockingKeys {
 }
 
 /// Runs one scan step in key order, or in token order if the store does not maintain key order.
-async fn step_over(handle: Handle, rest: Rest) -> TokenStep<Rest> {
-    let Rest { keys: range, token } = rest;
+async fn step_remainder(handle: Handle, remainder: Remainder) -> TokenStep<Remainder> {
+    let Remainder { keys: range, token } = remainder;
     if token.is_none()
         && let Some((keys, next)) = ordered::step(&handle, &range).await?
     {
-        let rest = next.map(|first| Rest { keys: KeyRange { first, ..range }, token: None });
-        return Ok((keys, rest));
+        let remainder =
+            next.map(|first| Remainder { keys: KeyRange { first, ..range }, token: None });
+        return Ok((keys, remainder));
     }
     let (keys, next) = step(&handle, token.unwrap_or(Token::MIN), range.clone()).await?;
-    Ok((keys, next.map(|token| Rest { keys: range, token: Some(token) })))
+    Ok((keys, next.map(|token| Remainder { keys: range, token: Some(token) })))
 }
 
 /// Runs one scan step in token order, over the whole cluster if the node is a member of one.
@@ -284,7 +285,7 @@ async fn step(handle: &Handle, from: Token, range: KeyRange) -> TokenStep {
         keys.retain(|key| range.contains(key));
         return Ok((keys, next));
     }
-    step_own(handle, from, STEP_SLOTS, move |key| range.contains(key)).await
+    step_local(handle, from, STEP_SLOTS, move |key| range.contains(key)).await
 }
 
 /// Starts a scan step on a core. The step is cancelled if the receiver of its result is dropped.
@@ -293,20 +294,20 @@ async fn start_step<T: Send + 'static>(
     core: usize,
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> Result<JobResult<T>, Error> {
-    let (job, answer) = job::step(work);
+    let (job, receiver) = job::step(work);
     handle.post(core, Message::Job(job)).await?;
-    Ok(answer)
+    Ok(receiver)
 }
 
 /// Runs one scan step over this node's local data. Returns the matching keys and the position at
 /// which to resume.
-pub(crate) async fn step_own(
+pub(crate) async fn step_local(
     handle: &Handle,
     from: Token,
     budget: usize,
-    is_wanted: impl Fn(&[u8]) -> bool + Send + 'static,
+    filter: impl Fn(&[u8]) -> bool + Send + 'static,
 ) -> TokenStep {
-    let work = move |shards: &mut Shards| scan::by_token(shards, from, budget, &is_wanted);
+    let work = move |shards: &mut Shards| scan::by_token(shards, from, budget, &filter);
     let found = start_step(handle, handle.node().layout.core_of(from), work).await?;
     handle.wait_for(found).await.map_err(|_| Error::Interrupted)?
 }

@@ -24,26 +24,26 @@ pub(super) async fn step(handle: &Handle, range: &KeyRange) -> Result<Option<Ord
     if let Some(cluster) = handle.node().cluster {
         return cluster.scan_by_key(handle, range, STEP_KEYS).await;
     }
-    step_own(handle, range, STEP_KEYS).await
+    step_local(handle, range, STEP_KEYS).await
 }
 
 /// Like [`step`], but scans only this node's local data.
-pub(crate) async fn step_own(
+pub(crate) async fn step_local(
     handle: &Handle,
     range: &KeyRange,
     budget: usize,
 ) -> Result<Option<OrderedStep>, Error> {
     let layout = handle.node().layout;
-    let mut answers = Vec::with_capacity(layout.shard_count.into());
+    let mut receivers = Vec::with_capacity(layout.shard_count.into());
     for shard in 0..layout.shard_count {
         let first = ShardRange::new(shard, layout.shard_count).first();
         let range = range.clone();
         let work = move |shards: &mut Shards| scan::by_key(shards, first, &range, budget);
-        answers.push(start_step(handle, layout.core_of(first), work).await?);
+        receivers.push(start_step(handle, layout.core_of(first), work).await?);
     }
-    let mut steps = Vec::with_capacity(answers.len());
-    for answer in answers {
-        steps.push(handle.wait_for(answer).await.map_err(|_| Error::Interrupted)??);
+    let mut steps = Vec::with_capacity(receivers.len());
+    for receiver in receivers {
+        steps.push(handle.wait_for(receiver).await.map_err(|_| Error::Interrupted)??);
     }
     Ok(steps.into_iter().collect::<Option<_>>().map(scan::merge))
 }

@@ -45,7 +45,7 @@ impl CommandStore {
 
     /// Runs the program and returns its standard output.
     fn call(&self, verb: &str, key: &str, input: &[u8]) -> Result<Vec<u8>, String> {
-        let failed = |why: &str| format!("`{} {verb} {key}`: {why}", self.program);
+        let call_error = |reason: &str| format!("`{} {verb} {key}`: {reason}", self.program);
         let mut command = Command::new(&self.program);
         command.args(&self.arguments).args([verb, key]);
         // Use a separate process group, so that the program's children are killed with it.
@@ -59,19 +59,23 @@ impl CommandStore {
         for name in names.filter(|name| name.to_string_lossy().starts_with("GRIDKV_")) {
             command.env_remove(name);
         }
-        let child = command.spawn().map_err(|error| failed(&error.to_string()))?;
-        let mut running = Running { child, input, output: Vec::new(), error_output: Vec::new() };
+        let child = command.spawn().map_err(|error| call_error(&error.to_string()))?;
+        let mut running =
+            RunningCommand { child, input, output: Vec::new(), error_output: Vec::new() };
         let status = running.finish(&self.limits).map_err(|error| {
             running.kill();
-            failed(&error.to_string())
+            call_error(&error.to_string())
         })?;
         if !status.success() {
             let error_output = String::from_utf8_lossy(&running.error_output);
-            let last = error_output
+            let last_line = error_output
                 .lines()
                 .rfind(|line| !line.trim().is_empty())
                 .unwrap_or("no error output");
-            return Err(failed(&format!("{status}: {}", without_secrets(last, &self.arguments))));
+            return Err(call_error(&format!(
+                "{status}: {}",
+                without_secrets(last_line, &self.arguments)
+            )));
         }
         Ok(running.output)
     }
@@ -99,7 +103,7 @@ impl Store for CommandStore {
 }
 
 /// A running program. Each pipe is dropped once it is exhausted.
-struct Running<'a> {
+struct RunningCommand<'a> {
     child: Child,
     /// The input that has not been written yet.
     input: &'a [u8],
@@ -107,7 +111,7 @@ struct Running<'a> {
     error_output: Vec<u8>,
 }
 
-impl Running<'_> {
+impl RunningCommand<'_> {
     /// Services the pipes until the program exits.
     fn finish(&mut self, limits: &Limits) -> io::Result<ExitStatus> {
         let started_at = Instant::now();

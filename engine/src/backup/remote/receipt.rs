@@ -16,7 +16,7 @@ use gridkv_storage::directory::{read_sealed, sealed};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::target::{Store, is_plain};
+use super::target::{Store, is_safe_component};
 
 const FORMAT: u64 = 1;
 
@@ -42,7 +42,7 @@ impl SnapshotId {
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (name, cut_ms) = text.rsplit_once('.')?;
         let id = Self { cut_ms: cut_ms.parse().ok()?, name: name.to_owned() };
-        (is_plain(text) && id.to_string() == text).then_some(id)
+        (is_safe_component(text) && id.to_string() == text).then_some(id)
     }
 }
 
@@ -104,7 +104,7 @@ impl UploadedPart {
     /// Returns a one-line message.
     pub fn receipt(&self, store: &dyn Store) -> Result<Receipt, String> {
         let key = self.receipt_key();
-        Receipt::parse(&store.get(&key)?).map_err(|why| format!("{key} is damaged: {why}"))
+        Receipt::parse(&store.get(&key)?).map_err(|reason| format!("{key} is damaged: {reason}"))
     }
 
     /// Downloads one of the part's files and verifies its checksum.
@@ -128,18 +128,18 @@ impl UploadedPart {
 ///
 /// Returns a one-line message.
 pub fn list_parts(store: &dyn Store) -> Result<Vec<UploadedPart>, String> {
-    let mut copies = Vec::new();
+    let mut parts = Vec::new();
     for (folder, is_damaged) in [(COMPLETE, false), (DAMAGED, true)] {
-        copies.extend(store.list(folder)?.iter().filter_map(|path| {
-            let (id, owner) = path.split_once('/').filter(|(_, owner)| is_plain(owner))?;
+        parts.extend(store.list(folder)?.iter().filter_map(|path| {
+            let (id, owner) = path.split_once('/').filter(|(_, owner)| is_safe_component(owner))?;
             Some(UploadedPart { id: SnapshotId::parse(id)?, owner: owner.to_owned(), is_damaged })
         }));
     }
-    copies.sort_unstable();
+    parts.sort_unstable();
     // A node that crashes before recording an upload repeats it, and may find damage the second
     // time.
-    copies.dedup_by(|next, one| (&next.id, &next.owner) == (&one.id, &one.owner));
-    Ok(copies)
+    parts.dedup_by(|next, previous| (&next.id, &next.owner) == (&previous.id, &previous.owner));
+    Ok(parts)
 }
 
 /// The manifest of the files that a node has uploaded for a snapshot.
@@ -183,7 +183,7 @@ impl Receipt {
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, String> {
         let receipt: Self = read_sealed(bytes, FORMAT)?;
         // A restore writes to these paths, so they must not escape its directory.
-        if receipt.files.iter().all(|file| file.path.split('/').all(is_plain)) {
+        if receipt.files.iter().all(|file| file.path.split('/').all(is_safe_component)) {
             Ok(receipt)
         } else {
             Err("it lists a file outside of the snapshot".to_owned())
@@ -192,13 +192,13 @@ impl Receipt {
 
     /// Returns the members that have no undamaged part of the snapshot `id` among the given parts.
     #[must_use]
-    pub fn missing_members(&self, id: &SnapshotId, copies: &[UploadedPart]) -> Vec<&str> {
-        let sound: Vec<&str> = copies
+    pub fn missing_members(&self, id: &SnapshotId, parts: &[UploadedPart]) -> Vec<&str> {
+        let intact: Vec<&str> = parts
             .iter()
             .filter(|it| it.id == *id && !it.is_damaged)
             .map(UploadedPart::member)
             .collect();
         let names = self.members.iter().map(String::as_str);
-        names.filter(|name| !sound.contains(&member_label(name).as_str())).collect()
+        names.filter(|name| !intact.contains(&member_label(name).as_str())).collect()
     }
 }

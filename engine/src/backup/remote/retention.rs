@@ -13,7 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::receipt::{Receipt, SnapshotId, UploadedPart, list_parts};
-use super::target::{Store, is_plain};
+use super::target::{Store, is_safe_component};
 
 /// Prefix of the names of scheduled snapshots.
 pub(crate) const SCHEDULED: &str = "auto-";
@@ -21,7 +21,7 @@ pub(crate) const SCHEDULED: &str = "auto-";
 /// The paths of one owner's files, by snapshot.
 type Files = BTreeMap<SnapshotId, BTreeSet<String>>;
 
-/// Deletes the expired snapshots of the owner of `sent`, which was just uploaded, and the remains
+/// Deletes the expired snapshots of the owner of `uploaded`, which was just uploaded, and the remains
 /// of its failed uploads. Returns the deleted snapshots. No upload by that owner may be in
 /// progress.
 ///
@@ -30,40 +30,41 @@ type Files = BTreeMap<SnapshotId, BTreeSet<String>>;
 /// Returns a one-line message. The next call resumes the cleanup.
 pub(super) fn remove_old(
     store: &dyn Store,
-    sent: &UploadedPart,
+    uploaded: &UploadedPart,
     keep: usize,
 ) -> Result<Vec<SnapshotId>, String> {
     assert!(keep > 0);
-    let (all, mut files) = (list_parts(store)?, files_of(store, &sent.owner)?);
-    let own: Vec<&UploadedPart> = all.iter().filter(|it| it.owner == sent.owner).collect();
+    let (all, mut files) = (list_parts(store)?, list_files(store, &uploaded.owner)?);
+    let own_parts: Vec<&UploadedPart> =
+        all.iter().filter(|it| it.owner == uploaded.owner).collect();
     // If the listing omitted receipts, every snapshot would look like the remains of a failed
     // upload.
-    if !own.iter().any(|it| it.id == sent.id) || !files.contains_key(&sent.id) {
-        return Err(format!("the store does not list {}, which was just uploaded", sent.id));
+    if !own_parts.iter().any(|it| it.id == uploaded.id) || !files.contains_key(&uploaded.id) {
+        return Err(format!("the store does not list {}, which was just uploaded", uploaded.id));
     }
     let (mut complete_count, mut removed) = (0, Vec::new());
-    for copy in own.iter().rev().filter(|it| it.id.name.starts_with(SCHEDULED)) {
+    for part in own_parts.iter().rev().filter(|it| it.id.name.starts_with(SCHEDULED)) {
         if complete_count < keep {
-            complete_count += usize::from(is_complete(store, copy, &all, &files)?);
+            complete_count += usize::from(is_complete(store, part, &all, &files)?);
             continue;
         }
-        store.delete(&copy.receipt_key())?;
-        remove_files(store, copy, &files.remove(&copy.id).unwrap_or_default())?;
-        removed.push(copy.id.clone());
+        store.delete(&part.receipt_key())?;
+        remove_files(store, part, &files.remove(&part.id).unwrap_or_default())?;
+        removed.push(part.id.clone());
     }
-    for (id, paths) in files.into_iter().filter(|(id, _)| own.iter().all(|it| it.id != *id)) {
-        let copy = UploadedPart { id, owner: sent.owner.clone(), is_damaged: false };
+    for (id, paths) in files.into_iter().filter(|(id, _)| own_parts.iter().all(|it| it.id != *id)) {
+        let part = UploadedPart { id, owner: uploaded.owner.clone(), is_damaged: false };
         // The listing may be truncated, so also request the receipt by name.
-        if store.get(&copy.receipt_key()).is_err() {
-            remove_files(store, &copy, &paths)?;
+        if store.get(&part.receipt_key()).is_err() {
+            remove_files(store, &part, &paths)?;
         }
     }
     Ok(removed)
 }
 
-fn files_of(store: &dyn Store, owner: &str) -> Result<Files, String> {
+fn list_files(store: &dyn Store, owner: &str) -> Result<Files, String> {
     let mut files = Files::new();
-    for path in store.list(owner)?.iter().filter(|path| path.split('/').all(is_plain)) {
+    for path in store.list(owner)?.iter().filter(|path| path.split('/').all(is_safe_component)) {
         let parts = path.split_once('/');
         if let Some((id, path)) = parts.and_then(|(id, path)| Some((SnapshotId::parse(id)?, path)))
         {
@@ -73,24 +74,24 @@ fn files_of(store: &dyn Store, owner: &str) -> Result<Files, String> {
     Ok(files)
 }
 
-/// Returns true if the snapshot that `copy` belongs to is complete, as defined in the module
+/// Returns true if the snapshot that `part` belongs to is complete, as defined in the module
 /// documentation.
 fn is_complete(
     store: &dyn Store,
-    copy: &UploadedPart,
+    part: &UploadedPart,
     all: &[UploadedPart],
     files: &Files,
 ) -> Result<bool, String> {
-    let Some(listed) = files.get(&copy.id).filter(|_| !copy.is_damaged) else { return Ok(false) };
-    let Ok(receipt) = Receipt::parse(&store.get(&copy.receipt_key())?) else { return Ok(false) };
+    let Some(listed) = files.get(&part.id).filter(|_| !part.is_damaged) else { return Ok(false) };
+    let Ok(receipt) = Receipt::parse(&store.get(&part.receipt_key())?) else { return Ok(false) };
     let has_files = receipt.files.iter().all(|file| listed.contains(&file.path));
-    Ok(has_files && receipt.missing_members(&copy.id, all).is_empty())
+    Ok(has_files && receipt.missing_members(&part.id, all).is_empty())
 }
 
 fn remove_files(
     store: &dyn Store,
-    copy: &UploadedPart,
+    part: &UploadedPart,
     paths: &BTreeSet<String>,
 ) -> Result<(), String> {
-    paths.iter().try_for_each(|path| store.delete(&copy.key_of(path)))
+    paths.iter().try_for_each(|path| store.delete(&part.key_of(path)))
 }

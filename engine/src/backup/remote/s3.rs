@@ -60,10 +60,10 @@ impl S3Store {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        let done = async { work.await.map_err(|error| describe_error(&error)) };
+        let request = async { work.await.map_err(|error| describe_error(&error)) };
         let executor = self.executor.as_ref().expect("the store is not dropped");
-        let ended = executor.block_on(futures_lite::future::or(aborted, done));
-        ended.map_err(|why| format!("{verb} {key}: {why}"))
+        let result = executor.block_on(futures_lite::future::or(aborted, request));
+        result.map_err(|reason| format!("{verb} {key}: {reason}"))
     }
 }
 
@@ -80,19 +80,23 @@ impl Store for S3Store {
     }
 
     fn get(&self, key: &str) -> Result<Vec<u8>, String> {
-        let found = self.call("get", key, self.store.get(&self.path(key)))?;
-        if found.meta.size > RESPONSE_BYTES_MAX as u64 {
+        let object = self.call("get", key, self.store.get(&self.path(key)))?;
+        if object.meta.size > RESPONSE_BYTES_MAX as u64 {
             return Err(format!("get {key}: the object is too large to be a snapshot file"));
         }
-        self.call("get", key, found.bytes()).map(Vec::from)
+        self.call("get", key, object.bytes()).map(Vec::from)
     }
 
     fn list(&self, folder: &str) -> Result<Vec<String>, String> {
         let path = self.path(folder);
         let listed = self.store.list(Some(&path)).map(|it| it.map(|it| it.location.to_string()));
         let keys: Vec<String> = self.call("list", folder, listed.try_collect())?;
-        let start = format!("{path}/");
-        Ok(keys.iter().filter_map(|key| key.strip_prefix(&start)).map(str::to_owned).collect())
+        let folder_prefix = format!("{path}/");
+        Ok(keys
+            .iter()
+            .filter_map(|key| key.strip_prefix(&folder_prefix))
+            .map(str::to_owned)
+            .collect())
     }
 
     fn delete(&self, key: &str) -> Result<(), String> {

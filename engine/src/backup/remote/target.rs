@@ -65,16 +65,16 @@ impl FromStr for SnapshotTarget {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if let Some(path) = text.strip_prefix("s3://") {
-            return s3(path).map(|kind| Self { kind });
+            return parse_s3(path).map(|kind| Self { kind });
         }
-        let wanted = "expected command:PROGRAM or s3://BUCKET/PREFIX";
-        let mut words = text.strip_prefix("command:").ok_or(wanted)?.split_whitespace();
-        let program = words.next().ok_or(wanted)?.to_owned();
-        Ok(Self { kind: Kind::Command { program, arguments: words.map(str::to_owned).collect() } })
+        let usage = "expected command:PROGRAM or s3://BUCKET/PREFIX";
+        let mut tokens = text.strip_prefix("command:").ok_or(usage)?.split_whitespace();
+        let program = tokens.next().ok_or(usage)?.to_owned();
+        Ok(Self { kind: Kind::Command { program, arguments: tokens.map(str::to_owned).collect() } })
     }
 }
 
-fn s3(path: &str) -> Result<Kind, String> {
+fn parse_s3(path: &str) -> Result<Kind, String> {
     if !cfg!(feature = "s3") {
         return Err(
             "gridkv was built without S3; rebuild it with `--features s3`, or use command:PROGRAM"
@@ -82,7 +82,7 @@ fn s3(path: &str) -> Result<Kind, String> {
         );
     }
     let path = path.trim_end_matches('/');
-    if !path.split('/').all(is_plain) {
+    if !path.split('/').all(is_safe_component) {
         return Err(
             "expected s3://BUCKET/PREFIX of letters, digits, `-`, `_` and `.`; credentials and the \
                     endpoint are read from AWS_* variables"
@@ -110,9 +110,9 @@ impl fmt::Debug for SnapshotTarget {
 
 /// Returns true for a valid key component, which has no special meaning to a shell and cannot
 /// escape its folder.
-pub(super) fn is_plain(part: &str) -> bool {
-    let is_known = |it: u8| it.is_ascii_alphanumeric() || b"-_.".contains(&it);
-    !part.is_empty() && !part.starts_with('.') && part.bytes().all(is_known)
+pub(super) fn is_safe_component(part: &str) -> bool {
+    let is_allowed = |it: u8| it.is_ascii_alphanumeric() || b"-_.".contains(&it);
+    !part.is_empty() && !part.starts_with('.') && part.bytes().all(is_allowed)
 }
 
 /// The conditions under which a call is aborted.
@@ -135,22 +135,24 @@ impl Limits {
     }
 }
 
-/// Condenses a store's output to one short line, redacting `words` and the values of secret
+/// Condenses a store's output to one short line, redacting `tokens` and the values of secret
 /// environment variables.
-pub(super) fn without_secrets(said: &str, words: &[String]) -> String {
+pub(super) fn without_secrets(output: &str, tokens: &[String]) -> String {
     let is_secret =
         |name: &str| ["SECRET", "TOKEN", "PASS", "KEY"].iter().any(|it| name.contains(it));
     let variables = std::env::vars_os().filter(|(name, _)| is_secret(&name.to_string_lossy()));
     let variables = variables.filter_map(|(_, value)| value.into_string().ok());
     // The value of `--password=VALUE` may be printed on its own.
-    let values = words.iter().filter_map(|word| Some(word.split_once('=')?.1.to_owned()));
-    let mut secrets: Vec<String> = variables.chain(words.iter().cloned()).chain(values).collect();
+    let values = tokens.iter().filter_map(|word| Some(word.split_once('=')?.1.to_owned()));
+    let mut secrets: Vec<String> = variables.chain(tokens.iter().cloned()).chain(values).collect();
     // Very short values would match any text. Replace long ones first, because one secret may
     // contain another.
     secrets.retain(|secret| secret.len() >= 4);
     secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
-    let said = secrets.iter().fold(said.to_owned(), |said, secret| said.replace(secret, "***"));
-    let words: Vec<&str> = said.split(|it: char| it.is_whitespace() || it.is_control()).collect();
-    let words: Vec<&str> = words.into_iter().filter(|word| !word.is_empty()).collect();
-    words.join(" ").chars().take(ERROR_CHARS_MAX).collect()
+    let output =
+        secrets.iter().fold(output.to_owned(), |output, secret| output.replace(secret, "***"));
+    let tokens: Vec<&str> =
+        output.split(|it: char| it.is_whitespace() || it.is_control()).collect();
+    let tokens: Vec<&str> = tokens.into_iter().filter(|word| !word.is_empty()).collect();
+    tokens.join(" ").chars().take(ERROR_CHARS_MAX).collect()
 }

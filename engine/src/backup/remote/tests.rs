@@ -23,8 +23,8 @@ impl Store for Memory {
 
     fn list(&self, folder: &str) -> Result<Vec<String>, String> {
         let (files, start) = (self.files.lock().unwrap(), format!("{folder}/"));
-        let shown = files.keys().filter(|key| self.hidden.is_none_or(|it| !key.contains(it)));
-        Ok(shown.filter_map(|key| key.strip_prefix(&start)).map(str::to_owned).collect())
+        let visible = files.keys().filter(|key| self.hidden.is_none_or(|it| !key.contains(it)));
+        Ok(visible.filter_map(|key| key.strip_prefix(&start)).map(str::to_owned).collect())
     }
 
     fn delete(&self, key: &str) -> Result<(), String> {
@@ -47,7 +47,7 @@ impl Memory {
         self.put(&part.receipt_key(), receipt.to_text().as_bytes()).unwrap();
     }
 
-    fn send_whole(&self, name: &str, cut_ms: u64) {
+    fn send_complete(&self, name: &str, cut_ms: u64) {
         ["a", "b"].into_iter().for_each(|member| self.send(&part(member, name, cut_ms)));
     }
 
@@ -65,8 +65,8 @@ impl Memory {
 #[test]
 fn retention_removes_own_scheduled_snapshots_only() {
     let store = Memory::default();
-    store.send_whole("named", 1);
-    [2, 3, 9, 10].into_iter().for_each(|cut_ms| store.send_whole("auto-x", cut_ms));
+    store.send_complete("named", 1);
+    [2, 3, 9, 10].into_iter().for_each(|cut_ms| store.send_complete("auto-x", cut_ms));
     store.put(&part("a", "named", 5).key_of("log"), b"half").unwrap();
     let removed = remove_old(&store, &part("a", "auto-x", 10), 2).unwrap();
     assert_eq!(removed.iter().map(|id| id.cut_ms).collect::<Vec<_>>(), [3, 2]);
@@ -79,20 +79,20 @@ fn retention_removes_own_scheduled_snapshots_only() {
 fn retention_counts_complete_snapshots_only() {
     let store = Memory::default();
     let of = |member, cut_ms| part(member, "auto-x", cut_ms);
-    store.send_whole("auto-x", 1);
+    store.send_complete("auto-x", 1);
     store.send(&of("a", 2));
-    for (cut_ms, damaged, sound) in [(3, "a", "b"), (4, "b", "a")] {
+    for (cut_ms, damaged, intact) in [(3, "a", "b"), (4, "b", "a")] {
         store.send(&UploadedPart { is_damaged: true, ..of(damaged, cut_ms) });
-        store.send(&of(sound, cut_ms));
+        store.send(&of(intact, cut_ms));
     }
-    store.send_whole("auto-x", 5);
+    store.send_complete("auto-x", 5);
     store.delete(&of("a", 5).key_of("log")).unwrap();
     store.put(&of("a", 5).key_of("other"), b"x").unwrap();
-    store.send_whole("auto-x", 6);
+    store.send_complete("auto-x", 6);
     store.put(&of("a", 6).receipt_key(), b"cut").unwrap();
-    store.send_whole("named", 7);
+    store.send_complete("named", 7);
     assert_eq!(remove_old(&store, &of("a", 6), 1), Ok(Vec::new()));
-    store.send_whole("auto-x", 8);
+    store.send_complete("auto-x", 8);
     remove_old(&store, &of("a", 8), 1).unwrap();
     assert_eq!(store.cuts_of("a"), [7, 8]);
 }
@@ -101,8 +101,8 @@ fn retention_counts_complete_snapshots_only() {
 fn retention_distrusts_a_short_list() {
     for (hidden, is_refused) in [("complete/", true), ("complete/named", false)] {
         let store = Memory { hidden: Some(hidden), ..Memory::default() };
-        store.send_whole("named", 1);
-        store.send_whole("auto-x", 2);
+        store.send_complete("named", 1);
+        store.send_complete("auto-x", 2);
         assert_eq!(remove_old(&store, &part("a", "auto-x", 2), 1).is_err(), is_refused);
         assert_eq!(store.cuts_of("a"), [1, 2]);
     }
@@ -117,7 +117,10 @@ fn receipt_paths_cannot_escape_the_snapshot() {
         assert_eq!(Receipt::parse(text.as_bytes()).is_ok(), is_valid, "{path}");
     }
     let owners = ["a/b", "a_2fb", "..", "-r", "a b"].map(|name| owner(name, "00"));
-    assert!(owners.iter().all(|it| target::is_plain(it) && !it.starts_with('-')), "{owners:?}");
+    assert!(
+        owners.iter().all(|it| target::is_safe_component(it) && !it.starts_with('-')),
+        "{owners:?}"
+    );
     assert_ne!(owners[0], owners[1]);
 }
 

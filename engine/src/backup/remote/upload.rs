@@ -21,16 +21,16 @@ pub(super) fn upload(
     name: &SnapshotName,
     snapshot: &SnapshotFiles,
 ) -> Result<(UploadedPart, u64), String> {
-    let part = snapshot.note.part.as_ref();
-    let mut copy = UploadedPart {
-        id: SnapshotId { cut_ms: snapshot.note.cut.wall().as_millis(), name: name.as_str().into() },
+    let part = snapshot.info.part.as_ref();
+    let mut uploaded = UploadedPart {
+        id: SnapshotId { cut_ms: snapshot.info.cut.wall().as_millis(), name: name.as_str().into() },
         owner: owner(part.map_or("", |part| &part.member), &snapshot.directory_id),
         is_damaged: false,
     };
     // The node stopped before it could record an earlier upload. Repeating the upload could only
     // damage it.
-    if copy.receipt(store).is_ok() {
-        return Ok((copy, 0));
+    if uploaded.receipt(store).is_ok() {
+        return Ok((uploaded, 0));
     }
     let mut files = Vec::new();
     let logs = snapshot.logs.iter().map(|(path, _)| (path.as_str(), true));
@@ -38,23 +38,23 @@ pub(super) fn upload(
         let bytes = snapshot.read(path).map_err(|error| error.to_string())?;
         if is_log && has_damaged_records(&bytes) {
             tracing::error!(name = name.as_str(), path, "a snapshot file has damaged records");
-            copy.is_damaged = true;
+            uploaded.is_damaged = true;
         }
-        put_checked(store, &copy.key_of(path), &bytes)?;
+        put_and_verify(store, &uploaded.key_of(path), &bytes)?;
         files.push(UploadedFile::of(path, &bytes));
     }
     let bytes = files.iter().map(|file| file.bytes).sum();
     let receipt = Receipt::new(part.map(|part| part.members.clone()).unwrap_or_default(), files);
-    let key = copy.receipt_key();
-    put_checked(store, &key, receipt.to_text().as_bytes()).inspect_err(|_| {
+    let key = uploaded.receipt_key();
+    put_and_verify(store, &key, receipt.to_text().as_bytes()).inspect_err(|_| {
         // Other members count a receipt by its name alone, so delete it. Report the original error.
         let _ = store.delete(&key);
     })?;
-    Ok((copy, bytes))
+    Ok((uploaded, bytes))
 }
 
 /// Uploads a file, then reads it back and compares it.
-fn put_checked(store: &dyn Store, key: &str, bytes: &[u8]) -> Result<(), String> {
+fn put_and_verify(store: &dyn Store, key: &str, bytes: &[u8]) -> Result<(), String> {
     store.put(key, bytes)?;
     if store.get(key)? != bytes {
         return Err(format!("{key} is damaged: the data read back differs from the upload"));

@@ -152,8 +152,8 @@ impl UploadWorker {
         // Ignore errors: uploads work at any priority.
         let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
         let mut backoff = RETRY_MIN;
-        while !self.has_quit() {
-            let failure = self.round();
+        while !self.is_stopping() {
+            let failure = self.upload_pending();
             let succeeded = failure.is_none();
             self.shared.metrics().failure = failure;
             if succeeded {
@@ -166,15 +166,15 @@ impl UploadWorker {
         }
     }
 
-    fn has_quit(&self) -> bool {
+    fn is_stopping(&self) -> bool {
         self.quit.load(Ordering::Acquire)
     }
 
     /// Tries each waiting snapshot once, so that a failing one does not block the others. Returns
     /// the first failure.
-    fn round(&mut self) -> Option<String> {
+    fn upload_pending(&mut self) -> Option<String> {
         let (mut tried, mut failure) = (Vec::new(), None);
-        while !self.has_quit() {
+        while !self.is_stopping() {
             let unsent = match SnapshotFiles::unsent(&self.snapshots) {
                 Ok(unsent) => unsent,
                 Err(error) => return self.fail("cannot list snapshots", &error.to_string()),
@@ -234,14 +234,14 @@ impl UploadWorker {
 
     /// Logs and counts a failure, unless shutdown caused it. The health check shows it before the
     /// round completes.
-    fn fail(&self, what: &str, why: &str) -> Option<String> {
-        if self.has_quit() {
+    fn fail(&self, operation: &str, why: &str) -> Option<String> {
+        if self.is_stopping() {
             return None;
         }
-        tracing::error!(why, "{what}");
+        tracing::error!(why, "{operation}");
         let mut metrics = self.shared.metrics();
         metrics.failed_count += 1;
-        metrics.failure = Some(what.to_owned());
+        metrics.failure = Some(operation.to_owned());
         metrics.failure.clone()
     }
 }

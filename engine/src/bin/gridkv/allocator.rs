@@ -19,7 +19,7 @@ unsafe extern "C" {
 
 /// Disables transparent huge pages under a small memory limit. They make the unused parts of
 /// mimalloc's pages resident, about 10 MiB per core, which only a larger limit absorbs.
-pub(crate) fn fit_limit(max_memory: Option<u64>, core_count: usize) {
+pub(crate) fn tune_for_memory_limit(max_memory: Option<u64>, core_count: usize) {
     let is_small = max_memory.is_some_and(|bytes| bytes <= SMALL_LIMIT_BYTES * core_count as u64);
     if is_small && let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
         tracing::warn!(%error, "cannot disable transparent huge pages: the resident set may be larger");

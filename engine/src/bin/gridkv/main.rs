@@ -53,23 +53,23 @@ fn main() -> ExitCode {
             let is_tool = cli::commands()
                 .any(|it| std::env::args_os().nth(1).is_some_and(|first| first == it.get_name()));
             let hint =
-                flag.filter(|_| !is_tool).and_then(|flag| cli::redis_options::of_flag(&flag));
+                flag.filter(|_| !is_tool).and_then(|flag| cli::redis_options::hint_for_flag(&flag));
             return fail(&hint.unwrap_or_else(|| first_paragraphs(&error.to_string())));
         }
     };
-    let (asked, matches) = match matches.subcommand() {
+    let (subcommand_name, matches) = match matches.subcommand() {
         Some((name, matches)) => (name.to_owned(), matches.clone()),
         None => ("node".to_owned(), matches),
     };
-    let unhidden = hide_secrets(&matches);
-    if let Some(status) = cli::run(&asked, &matches, command) {
+    let hide_error = hide_secrets(&matches);
+    if let Some(status) = cli::run(&subcommand_name, &matches, command) {
         return status;
     }
     let config = match configure(&matches) {
         Ok(config) => config,
         Err(error) => return fail(&error),
     };
-    match asked.as_str() {
+    match subcommand_name.as_str() {
         "config" => return cli::config::run(&config, &matches),
         "doctor" => return cli::doctor::run(&config),
         _ => {}
@@ -78,12 +78,12 @@ fn main() -> ExitCode {
         Ok(log) => log,
         Err(error) => return fail(&error),
     };
-    if let Some(error) = unhidden {
+    if let Some(error) = hide_error {
         tracing::warn!(%error, "secrets on the command line are visible to other users; use environment variables");
     }
-    let ended = run(config, &log, || configure(&matches));
+    let result = run(config, &log, || configure(&matches));
     log.finish();
-    match ended {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&error),
     }
@@ -93,25 +93,25 @@ fn main() -> ExitCode {
 /// other users can read a process's command line but not its environment. Returns `None` if there
 /// are no secrets, or the error if `exec` fails.
 fn hide_secrets(matches: &ArgMatches) -> Option<std::io::Error> {
-    let given = |option: &&OptionInfo| {
+    let has_secret_value = |option: &&OptionInfo| {
         // Not every subcommand has these flags.
         let value = matches.try_get_one::<String>(option.name).ok().flatten();
         value.is_some_and(|value| option.is_secret(value))
     };
-    let secret: Vec<&OptionInfo> = OPTIONS.iter().filter(given).collect();
+    let secret: Vec<&OptionInfo> = OPTIONS.iter().filter(has_secret_value).collect();
     if secret.is_empty() {
         return None;
     }
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
-    let (mut others, mut variables) = (Vec::new(), Vec::new());
+    let (mut public_arguments, mut variables) = (Vec::new(), Vec::new());
     while let Some(argument) = arguments.next() {
         let text = argument.to_string_lossy();
         let (flag, value) =
             text.split_once('=').map_or((&*text, None), |(flag, value)| (flag, Some(value)));
-        let is_meant = |it: &&&OptionInfo| flag == format!("--{}", it.name.replace('_', "-"));
-        let Some(option) = secret.iter().find(is_meant) else {
-            others.push(argument);
+        let matches_flag = |it: &&&OptionInfo| flag == format!("--{}", it.name.replace('_', "-"));
+        let Some(option) = secret.iter().find(matches_flag) else {
+            public_arguments.push(argument);
             continue;
         };
         let value = value.map_or_else(|| arguments.next().unwrap_or_default(), Into::into);
@@ -122,7 +122,11 @@ fn hide_secrets(matches: &ArgMatches) -> Option<std::io::Error> {
     Some(program.map_or_else(
         |error| error,
         |program| {
-            std::process::Command::new(program).arg0(name).args(others).envs(variables).exec()
+            std::process::Command::new(program)
+                .arg0(name)
+                .args(public_arguments)
+                .envs(variables)
+                .exec()
         },
     ))
 }
@@ -135,27 +139,27 @@ struct Log {
     guard: WorkerGuard,
     /// The current filter, and the function that replaces it.
     filter: RefCell<String>,
-    refilter: Box<dyn Fn(EnvFilter) -> Result<(), reload::Error>>,
+    set_filter: Box<dyn Fn(EnvFilter) -> Result<(), reload::Error>>,
 }
 
 impl Log {
     /// Warns about newly dropped log lines, rate-limited.
     fn report_dropped(&self) {
-        let (reported, at) = self.reported.get();
+        let (reported, reported_at) = self.reported.get();
         let count = self.dropped.dropped_lines();
-        if count > reported && at.elapsed() >= DROPPED_WARNING_INTERVAL {
+        if count > reported && reported_at.elapsed() >= DROPPED_WARNING_INTERVAL {
             tracing::warn!(count, "log lines were dropped because the log is read too slowly");
             self.reported.set((count, Instant::now()));
         }
     }
 
     /// Applies `filter` if it differs from the current one.
-    fn follow(&self, filter: String) {
+    fn update_filter(&self, filter: String) {
         if *self.filter.borrow() == filter {
             return;
         }
         let changed = EnvFilter::try_new(&filter).map_err(|error| error.to_string());
-        match changed.and_then(|new| (self.refilter)(new).map_err(|error| error.to_string())) {
+        match changed.and_then(|new| (self.set_filter)(new).map_err(|error| error.to_string())) {
             Ok(()) => tracing::info!(filter, "log filter changed"),
             Err(error) => tracing::warn!(filter, error, "cannot change the log filter"),
         }
@@ -207,7 +211,7 @@ fn configure(matches: &ArgMatches) -> Result<Config, String> {
     if let Some(file) = file.or_else(|| std::env::var("GRIDKV_CONFIG").ok()) {
         let text = std::fs::read_to_string(&file).map_err(|error| format!("{file}: {error}"))?;
         config.set_from_toml(&text, &file).map_err(|error| {
-            cli::redis_options::of_file(&text)
+            cli::redis_options::hint_for_file(&text)
                 .map_or_else(|| error.to_string(), |hint| format!("{file} is {hint}"))
         })?;
         config.file = std::path::absolute(&file).ok();
@@ -243,18 +247,18 @@ fn start_log(config: &Config) -> Result<Log, String> {
         .with_env_filter(filter)
         .with_writer(writer)
         .with_ansi(std::io::stderr().is_terminal());
-    let refilter: Box<dyn Fn(EnvFilter) -> Result<(), reload::Error>>;
+    let set_filter: Box<dyn Fn(EnvFilter) -> Result<(), reload::Error>>;
     let started = match config.log_format {
         LogFormat::Human => {
             let log = log.with_filter_reloading();
             let filter = log.reload_handle();
-            refilter = Box::new(move |new| filter.reload(new));
+            set_filter = Box::new(move |new| filter.reload(new));
             log.try_init()
         }
         LogFormat::Json => {
             let log = log.json().with_filter_reloading();
             let filter = log.reload_handle();
-            refilter = Box::new(move |new| filter.reload(new));
+            set_filter = Box::new(move |new| filter.reload(new));
             log.try_init()
         }
     };
@@ -265,7 +269,7 @@ fn start_log(config: &Config) -> Result<Log, String> {
         tracing::error!(%panic, %backtrace, "a thread has panicked");
     }));
     let (reported, filter) = (Cell::new((0, Instant::now())), RefCell::new(config.log.clone()));
-    Ok(Log { dropped, reported, guard, filter, refilter })
+    Ok(Log { dropped, reported, guard, filter, set_filter })
 }
 
 /// Runs a node until it is asked to stop. `configure` rereads the configuration on SIGHUP.
@@ -275,15 +279,18 @@ fn run(
     configure: impl Fn() -> Result<Config, String>,
 ) -> Result<(), String> {
     raise_descriptor_limit(config.max_clients);
-    let is_reload_asked = Arc::new(AtomicBool::new(false));
-    signal_hook::flag::register(SIGHUP, Arc::clone(&is_reload_asked))
+    let is_reload_requested = Arc::new(AtomicBool::new(false));
+    signal_hook::flag::register(SIGHUP, Arc::clone(&is_reload_requested))
         .map_err(|error| format!("cannot install signal handlers: {error}"))?;
-    let is_asked = Arc::new(AtomicBool::new(false));
+    let is_stop_requested = Arc::new(AtomicBool::new(false));
     for signal in [SIGTERM, SIGINT] {
         // The first signal requests a graceful shutdown; the second exits immediately.
-        let registered =
-            signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_asked))
-                .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_asked)));
+        let registered = signal_hook::flag::register_conditional_shutdown(
+            signal,
+            1,
+            Arc::clone(&is_stop_requested),
+        )
+        .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_stop_requested)));
         if let Err(error) = registered {
             return Err(format!("cannot install signal handlers: {error}"));
         }
@@ -293,7 +300,7 @@ fn run(
         Ok(engine) => engine,
         Err(error) => return Err(error.to_string()),
     };
-    allocator::fit_limit(max_memory, engine.core_count());
+    allocator::tune_for_memory_limit(max_memory, engine.core_count());
     let retention = Registry::new().retention(&storage);
     if retention.is_ok_and(|retention| retention != Retention::Disk) {
         tracing::warn!("storage is {storage}: all keys are lost when this process exits");
@@ -305,15 +312,15 @@ fn run(
     tracing::info!(%listen, %admin, ?cpus, "ready");
     let mut supervisor = Supervisor::new(&engine);
     let mut purger = Purger::new();
-    while !is_asked.load(Ordering::Acquire)
+    while !is_stop_requested.load(Ordering::Acquire)
         && !engine.shutdown_requested()
         && engine.handle().stopped_cores().is_empty()
     {
         std::thread::sleep(POLL_INTERVAL);
         purger.tick();
         log.report_dropped();
-        log.follow(engine.log_filter());
-        if is_reload_asked.swap(false, Ordering::AcqRel) {
+        log.update_filter(engine.log_filter());
+        if is_reload_requested.swap(false, Ordering::AcqRel) {
             supervisor.notify_reloading();
             reload(&engine, &configure);
         }
@@ -322,11 +329,11 @@ fn run(
     supervisor.notify_stopping();
     tracing::info!("stopping: sending outstanding replies to clients");
     let has_conflict = engine.has_identity_conflict();
-    let ended = engine.shutdown();
+    let result = engine.shutdown();
     if has_conflict {
         return Err("another running node has this node's identity; see the log".to_owned());
     }
-    ended.map_err(|error| format!("{error}; restart the node"))?;
+    result.map_err(|error| format!("{error}; restart the node"))?;
     tracing::info!("stopped");
     Ok(())
 }

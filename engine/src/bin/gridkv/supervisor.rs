@@ -10,7 +10,7 @@ use gridkv::{Engine, Handle, HealthVerdict};
 use sd_notify::NotifyState;
 
 /// Interval at which the node's health is checked.
-const STEP: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The connection to the process supervisor, if there is one.
 pub(crate) struct Supervisor {
@@ -19,34 +19,34 @@ pub(crate) struct Supervisor {
     is_ready: bool,
     status: String,
     watchdog: Option<Duration>,
-    next_at: Instant,
+    next_check_at: Instant,
 }
 
 /// An asynchronous health check of the engine, which may take arbitrarily long.
 struct HealthCheck {
     handle: Handle,
-    answers: std::sync::mpsc::Receiver<gridkv::Health>,
+    results: std::sync::mpsc::Receiver<gridkv::Health>,
     in_flight: Arc<AtomicUsize>,
     sender: std::sync::mpsc::Sender<gridkv::Health>,
 }
 
 impl Supervisor {
     pub(crate) fn new(engine: &Engine) -> Self {
-        let is_wanted = std::env::var_os("NOTIFY_SOCKET").is_some();
-        let check = is_wanted.then(|| {
-            let (sender, answers) = std::sync::mpsc::channel();
-            HealthCheck { handle: engine.handle(), answers, in_flight: Arc::default(), sender }
+        let is_supervised = std::env::var_os("NOTIFY_SOCKET").is_some();
+        let check = is_supervised.then(|| {
+            let (sender, results) = std::sync::mpsc::channel();
+            HealthCheck { handle: engine.handle(), results, in_flight: Arc::default(), sender }
         });
-        let (is_ready, status, next_at) = (false, String::new(), Instant::now());
+        let (is_ready, status, next_check_at) = (false, String::new(), Instant::now());
         let watchdog = sd_notify::watchdog_enabled();
-        Self { check, is_ready, status, watchdog, next_at }
+        Self { check, is_ready, status, watchdog, next_check_at }
     }
 
     /// Reports the node's health periodically. If a core hangs, the health check does not complete
     /// and the watchdog is not pinged.
     pub(crate) fn notify_health(&mut self) {
         let Some(check) = &self.check else { return };
-        while let Ok(health) = check.answers.try_recv() {
+        while let Ok(health) = check.results.try_recv() {
             if !self.is_ready && health.verdict() != HealthVerdict::Down {
                 self.is_ready = true;
                 notify(&[NotifyState::Ready]);
@@ -60,9 +60,10 @@ impl Supervisor {
                 self.status = status;
             }
         }
-        if Instant::now() >= self.next_at && check.in_flight.load(Ordering::Acquire) == 0 {
-            self.next_at = Instant::now() + self.watchdog.map_or(STEP, |it| STEP.min(it / 4));
-            check.ask();
+        if Instant::now() >= self.next_check_at && check.in_flight.load(Ordering::Acquire) == 0 {
+            self.next_check_at = Instant::now()
+                + self.watchdog.map_or(CHECK_INTERVAL, |it| CHECK_INTERVAL.min(it / 4));
+            check.start();
         }
     }
 
@@ -84,7 +85,7 @@ impl Supervisor {
 
 impl HealthCheck {
     /// Queries all cores from a separate thread, so that a hung core does not block the caller.
-    fn ask(&self) {
+    fn start(&self) {
         let (handle, sender) = (self.handle.clone(), self.sender.clone());
         let in_flight = Arc::clone(&self.in_flight);
         in_flight.fetch_add(1, Ordering::AcqRel);

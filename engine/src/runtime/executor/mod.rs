@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use futures_lite::FutureExt;
 
-type Step<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
+type LocalFuture<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
 
 /// The scheduling priority of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,14 +31,14 @@ pub(crate) enum Priority {
 /// An executor implementation. All methods except `run` are called from within `run`.
 trait Scheduler {
     /// Runs tasks until `main` completes.
-    fn run(&self, main: Step<'_>);
+    fn run(&self, main: LocalFuture<'_>);
 
-    fn spawn(&self, priority: Priority, task: Step<'static>);
+    fn spawn(&self, priority: Priority, task: LocalFuture<'static>);
 
-    fn sleep(&self, time: Duration) -> Step<'static>;
+    fn sleep(&self, time: Duration) -> LocalFuture<'static>;
 
     /// Yields to tasks of all priorities.
-    fn yield_now(&self) -> Step<'static>;
+    fn yield_now(&self) -> LocalFuture<'static>;
 
     fn watch(&self, descriptor: OwnedFd) -> Box<dyn Watched>;
 
@@ -50,7 +50,7 @@ trait Scheduler {
 /// A file descriptor that one task at a time can wait on.
 pub(crate) trait Watched {
     /// Completes when the descriptor is readable.
-    fn readable(&self) -> Step<'_>;
+    fn readable(&self) -> LocalFuture<'_>;
 
     /// Resets the descriptor if it is an eventfd.
     fn reset(&self);

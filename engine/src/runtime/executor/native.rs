@@ -20,7 +20,7 @@ use glommio::{
     GlommioError, Latency, LocalExecutor, LocalExecutorBuilder, Placement, Shares, TaskQueueHandle,
 };
 
-use super::{Priority, Scheduler, Step, Watched};
+use super::{LocalFuture, Priority, Scheduler, Watched};
 
 /// Maximum sleep time of the executor without tasks, and with tasks.
 const HEARTBEAT: Duration = Duration::from_millis(100);
@@ -44,7 +44,7 @@ impl Native {
 }
 
 /// Keeps a timer pending for as long as `keep_running` returns true.
-fn beat(interval: Duration, keep_running: impl Fn() -> bool + 'static) {
+fn spawn_heartbeat(interval: Duration, keep_running: impl Fn() -> bool + 'static) {
     let heartbeat = async move {
         while keep_running() {
             sleep(interval).await;
@@ -54,13 +54,13 @@ fn beat(interval: Duration, keep_running: impl Fn() -> bool + 'static) {
 }
 
 impl Scheduler for Native {
-    fn run(&self, main: Step<'_>) {
+    fn run(&self, main: LocalFuture<'_>) {
         self.executor.run(main);
     }
 
-    fn spawn(&self, priority: Priority, task: Step<'static>) {
+    fn spawn(&self, priority: Priority, task: LocalFuture<'static>) {
         let queues = self.queues.get_or_init(|| {
-            beat(HEARTBEAT, || true);
+            spawn_heartbeat(HEARTBEAT, || true);
             [(1_000, "client"), (100, "background"), (1_000, "service")].map(|(shares, name)| {
                 glommio::executor().create_task_queue(
                     Shares::Static(shares),
@@ -74,11 +74,11 @@ impl Scheduler for Native {
             .detach();
     }
 
-    fn sleep(&self, time: Duration) -> Step<'static> {
+    fn sleep(&self, time: Duration) -> LocalFuture<'static> {
         Box::pin(sleep(time))
     }
 
-    fn yield_now(&self) -> Step<'static> {
+    fn yield_now(&self) -> LocalFuture<'static> {
         Box::pin(async { glommio::executor().yield_task_queue_now().await })
     }
 
@@ -89,7 +89,7 @@ impl Scheduler for Native {
     fn on_tasks(&self, are_running: Box<dyn Fn() -> bool>) {
         let is_busy = Rc::clone(&self.is_busy);
         if !is_busy.replace(true) {
-            beat(HEARTBEAT_BUSY, move || {
+            spawn_heartbeat(HEARTBEAT_BUSY, move || {
                 is_busy.set(are_running());
                 is_busy.get()
             });
@@ -98,7 +98,7 @@ impl Scheduler for Native {
 }
 
 impl Watched for PollableFd<OwnedFd> {
-    fn readable(&self) -> Step<'_> {
+    fn readable(&self) -> LocalFuture<'_> {
         // This fails only outside an executor.
         Box::pin(async { drop(Self::readable(self).await) })
     }

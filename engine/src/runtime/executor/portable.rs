@@ -20,7 +20,7 @@ use futures_lite::future::{poll_fn, yield_now};
 use gridkv_net::ring::Doorbell;
 use rustix::event::{PollFd, PollFlags, Timespec};
 
-use super::{Priority, Scheduler, Step, Watched};
+use super::{LocalFuture, Priority, Scheduler, Watched};
 
 /// Timer wakers, ordered by deadline and sequence number.
 type Timers = Rc<RefCell<BTreeMap<(Instant, u64), Waker>>>;
@@ -62,7 +62,7 @@ impl Portable {
     }
 
     /// Wakes the tasks whose timers or descriptors are ready. Sleeps first if no task is runnable.
-    fn react(&self) {
+    fn poll_events(&self) {
         let (now, sources) = (Instant::now(), self.sources.borrow());
         let due: Vec<_> =
             self.timers.borrow_mut().extract_if(..=(now, u64::MAX), |_, _| true).collect();
@@ -91,7 +91,7 @@ impl Portable {
 }
 
 impl Scheduler for Portable {
-    fn run(&self, main: Step<'_>) {
+    fn run(&self, main: LocalFuture<'_>) {
         // Run one task at a time, so that an always-ready task cannot starve the event loop of I/O
         // events.
         let tasks = async {
@@ -100,24 +100,24 @@ impl Scheduler for Portable {
                 yield_now().await;
             }
         };
-        let (mut both, waker) =
+        let (mut combined, waker) =
             (std::pin::pin!(main.or(tasks)), Waker::from(Arc::clone(&self.signal)));
-        while both.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
-            self.react();
+        while combined.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
+            self.poll_events();
         }
     }
 
-    fn spawn(&self, _: Priority, task: Step<'static>) {
+    fn spawn(&self, _: Priority, task: LocalFuture<'static>) {
         self.tasks.spawn(task).detach();
     }
 
-    fn sleep(&self, time: Duration) -> Step<'static> {
+    fn sleep(&self, time: Duration) -> LocalFuture<'static> {
         let key = (Instant::now() + time, self.timer_count.replace(self.timer_count.get() + 1));
         let timer = Timer { timers: Rc::clone(&self.timers), key };
         Box::pin(poll_fn(move |context| timer.poll(context)))
     }
 
-    fn yield_now(&self) -> Step<'static> {
+    fn yield_now(&self) -> LocalFuture<'static> {
         Box::pin(yield_now())
     }
 
@@ -158,10 +158,10 @@ struct Source {
 }
 
 impl Watched for Rc<Source> {
-    fn readable(&self) -> Step<'_> {
-        let mut has_begun = false;
+    fn readable(&self) -> LocalFuture<'_> {
+        let mut is_registered = false;
         Box::pin(poll_fn(move |context| {
-            if std::mem::replace(&mut has_begun, true) && self.waker.borrow().is_none() {
+            if std::mem::replace(&mut is_registered, true) && self.waker.borrow().is_none() {
                 return Poll::Ready(());
             }
             self.waker.replace(Some(context.waker().clone()));

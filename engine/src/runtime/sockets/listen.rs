@@ -84,8 +84,8 @@ fn listen_for_clients(
 ) -> Result<(ClientAddress, OwnedFd, Option<SocketFile>), OpenError> {
     let option = "listen";
     match address {
-        ClientAddress::Tcp(wanted) => {
-            let listener = listen(*wanted, option)?;
+        ClientAddress::Tcp(requested) => {
+            let listener = listen(*requested, option)?;
             let address = listener.local_addr().map_err(failure(address, option))?;
             Ok((address.into(), listener.into(), None))
         }
@@ -109,7 +109,7 @@ pub(crate) fn failure<A: ToString>(
 }
 
 fn listen_at_path(path: &Arc<Path>, mode: u32) -> io::Result<(OwnedFd, SocketFile)> {
-    remove_left_over(path)?;
+    remove_stale_socket(path)?;
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     // The file is created with the socket's mode minus the umask, so no other user can connect
     // before the permissions are set.
@@ -122,9 +122,9 @@ fn listen_at_path(path: &Arc<Path>, mode: u32) -> io::Result<(OwnedFd, SocketFil
 }
 
 /// Removes a stale socket file left by a killed process.
-fn remove_left_over(path: &Path) -> io::Result<()> {
-    let Ok(known) = std::fs::symlink_metadata(path) else { return Ok(()) };
-    if !known.file_type().is_socket() {
+fn remove_stale_socket(path: &Path) -> io::Result<()> {
+    let Ok(metadata) = std::fs::symlink_metadata(path) else { return Ok(()) };
+    if !metadata.file_type().is_socket() {
         return Err(io::Error::other("the path exists and is not a socket"));
     }
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
@@ -160,18 +160,20 @@ impl Drop for SocketFile {
     }
 }
 
-/// Retries `take` while the address is in use. After a process is killed, the kernel needs some
+/// Retries `try_bind` while the address is in use. After a process is killed, the kernel needs some
 /// time to tear down its io_uring instances and release their sockets.
-pub(crate) fn retry_while_in_use<T>(take: impl Fn() -> io::Result<T>) -> io::Result<T> {
+pub(crate) fn retry_while_in_use<T>(try_bind: impl Fn() -> io::Result<T>) -> io::Result<T> {
     const TIMEOUT: Duration = Duration::from_secs(1);
-    const PAUSE: Duration = Duration::from_millis(5);
-    let began = Instant::now();
+    const RETRY_INTERVAL: Duration = Duration::from_millis(5);
+    let started_at = Instant::now();
     loop {
-        match take() {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse && began.elapsed() < TIMEOUT => {
-                std::thread::sleep(PAUSE);
+        match try_bind() {
+            Err(error)
+                if error.kind() == io::ErrorKind::AddrInUse && started_at.elapsed() < TIMEOUT =>
+            {
+                std::thread::sleep(RETRY_INTERVAL);
             }
-            taken => return taken,
+            result => return result,
         }
     }
 }
@@ -183,7 +185,7 @@ impl ClientAddress {
     }
 
     /// Formats the address as Redis does in `CLIENT LIST`, with port 0 for a Unix-domain socket.
-    pub(crate) fn in_redis(&self) -> String {
+    pub(crate) fn to_redis_format(&self) -> String {
         match self {
             Self::Tcp(address) => address.to_string(),
             Self::Unix(path) => format!("{}:0", path.display()),

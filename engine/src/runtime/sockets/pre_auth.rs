@@ -9,8 +9,8 @@
 //! - One address may have [`Rules::count_per_address`] connections. An IPv6 address counts as its
 //!   /64 network, because a single machine may own all of it.
 //! - Known addresses have a separate pool of the same size, which other addresses cannot use.
-//! - A connection must authenticate within [`Rules::patience`]. If the listener is more than half
-//!   full, a connection that has sent nothing is evicted after [`Rules::silence_max`].
+//! - A connection must authenticate within [`Rules::auth_timeout`]. If the listener is more than half
+//!   full, a connection that has sent nothing is evicted after [`Rules::first_bytes_timeout`].
 //!
 //! This type has no sockets and no clock: the caller closes the connections that it returns.
 
@@ -31,9 +31,9 @@ pub(crate) struct Rules {
     /// Maximum number of connections from one address.
     pub(crate) count_per_address: usize,
     /// Timeout for the first bytes when the listener is more than half full.
-    pub(crate) silence_max: Duration,
+    pub(crate) first_bytes_timeout: Duration,
     /// Timeout for authentication.
-    pub(crate) patience: Duration,
+    pub(crate) auth_timeout: Duration,
 }
 
 /// The source of a connection.
@@ -65,7 +65,7 @@ struct UnidentifiedPeer<T> {
     is_known: bool,
     /// Sequence number, in order of admission.
     number: u64,
-    since: T,
+    admitted_at: T,
 }
 
 /// The unauthenticated connections of a listener, identified by a key that the caller chooses.
@@ -123,35 +123,36 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
     /// Admits a new connection. Returns the connections evicted to make space for it.
     pub(crate) fn admit(&mut self, now: T, key: K, origin: Origin) -> Vec<K> {
         let network = Network::of(origin.address);
-        let mut gone = Vec::new();
+        let mut evicted = Vec::new();
         while let Some(key) = self.eviction_candidate(network, origin.is_known) {
             self.remove(key);
-            gone.push(key);
+            evicted.push(key);
         }
-        self.count_evictions(gone.len());
+        self.count_evictions(evicted.len());
         let (number, is_known) = (self.next_number, origin.is_known);
         self.next_number += 1;
-        let before =
-            self.all.insert(key, UnidentifiedPeer { network, is_known, number, since: now });
-        assert!(before.is_none(), "a connection is admitted only once");
+        let previous =
+            self.all.insert(key, UnidentifiedPeer { network, is_known, number, admitted_at: now });
+        assert!(previous.is_none(), "a connection is admitted only once");
         self.by_age.insert(number, key);
         self.silent.insert(number, key);
-        self.pools[usize::from(is_known)].change(network, |its| its.insert(number, key).is_none());
-        gone
+        self.pools[usize::from(is_known)]
+            .change(network, |connections| connections.insert(number, key).is_none());
+        evicted
     }
 
     /// Returns the connection to evict before another one from this network can be admitted, if
     /// any.
     fn eviction_candidate(&self, network: Network, is_known: bool) -> Option<K> {
         let pools = &self.pools[usize::from(is_known)];
-        let own = pools.by_network.get(&network);
-        let own_count = own.map_or(0, BTreeMap::len);
-        let (most, _, fullest) = *pools.fullest.last()?;
-        let network = if own_count >= self.rules.count_per_address.max(1) {
+        let same_network = pools.by_network.get(&network);
+        let network_count = same_network.map_or(0, BTreeMap::len);
+        let (count_highest, _, fullest) = *pools.fullest.last()?;
+        let network = if network_count >= self.rules.count_per_address.max(1) {
             network
         } else if pools.len < self.rules.count_max.max(1) {
             return None;
-        } else if own_count >= most {
+        } else if network_count >= count_highest {
             network
         } else {
             fullest
@@ -185,37 +186,39 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
         };
         self.by_age.remove(&number);
         self.silent.remove(&number);
-        self.pools[usize::from(is_known)].change(network, |its| its.remove(&number).is_some());
+        self.pools[usize::from(is_known)]
+            .change(network, |connections| connections.remove(&number).is_some());
         true
     }
 
     /// Returns the time at which [`UnidentifiedPeers::expire`] must next be called, unless the set
     /// changes first.
     pub(crate) fn due_at(&self) -> Option<T> {
-        let since = |key: &K| self.all[key].since;
-        let late = self.by_age.values().next().map(|key| since(key) + self.rules.patience);
-        let silent = self.silent.values().next().filter(|_| self.is_crowded());
-        let silent = silent.map(|key| since(key) + self.rules.silence_max);
-        [late, silent].into_iter().flatten().min()
+        let admitted_at = |key: &K| self.all[key].admitted_at;
+        let auth_deadline =
+            self.by_age.values().next().map(|key| admitted_at(key) + self.rules.auth_timeout);
+        let silent = self.silent.values().next().filter(|_| self.is_half_full());
+        let silent = silent.map(|key| admitted_at(key) + self.rules.first_bytes_timeout);
+        [auth_deadline, silent].into_iter().flatten().min()
     }
 
-    fn is_crowded(&self) -> bool {
+    fn is_half_full(&self) -> bool {
         self.len() > self.rules.count_max / 2
     }
 
     /// Removes and returns the connections that have timed out.
     pub(crate) fn expire(&mut self, now: T) -> Vec<K> {
-        let mut gone = Vec::new();
+        let mut evicted = Vec::new();
         while self.due_at().is_some_and(|at| at <= now) {
             let oldest = self.by_age.values().next().copied();
-            let is_late = |key: &K| self.all[key].since + self.rules.patience <= now;
-            let key = oldest.filter(is_late).or_else(|| self.silent.values().next().copied());
+            let is_overdue = |key: &K| self.all[key].admitted_at + self.rules.auth_timeout <= now;
+            let key = oldest.filter(is_overdue).or_else(|| self.silent.values().next().copied());
             let key = key.expect("a connection is due to expire");
             self.remove(key);
-            gone.push(key);
+            evicted.push(key);
         }
-        self.count_evictions(gone.len());
-        gone
+        self.count_evictions(evicted.len());
+        evicted
     }
 
     /// Counts evicted connections.
@@ -239,16 +242,18 @@ impl<K> Pool<K> {
     /// did.
     fn change(&mut self, network: Network, change: impl FnOnce(&mut BTreeMap<u64, K>) -> bool) {
         let peers = self.by_network.entry(network).or_default();
-        let entry = |its: &BTreeMap<u64, K>| {
-            its.first_key_value().map(|(oldest, _)| (its.len(), Reverse(*oldest), network))
+        let entry = |connections: &BTreeMap<u64, K>| {
+            connections
+                .first_key_value()
+                .map(|(oldest, _)| (connections.len(), Reverse(*oldest), network))
         };
-        let (before, len) = (entry(peers), peers.len());
+        let (previous, len) = (entry(peers), peers.len());
         let has_changed = change(peers);
         assert!(has_changed, "each connection is in the pool exactly once");
         let after = entry(peers);
         self.len = self.len + peers.len() - len;
-        if let Some(before) = before {
-            self.fullest.remove(&before);
+        if let Some(previous) = previous {
+            self.fullest.remove(&previous);
         }
         match after {
             Some(after) => {
@@ -270,8 +275,8 @@ mod tests {
     const RULES: Rules = Rules {
         count_max: 4,
         count_per_address: 3,
-        silence_max: Duration::from_millis(300),
-        patience: Duration::from_secs(3),
+        first_bytes_timeout: Duration::from_millis(300),
+        auth_timeout: Duration::from_secs(3),
     };
 
     const NO_EVICTIONS: [u32; 0] = [];

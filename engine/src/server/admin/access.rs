@@ -55,19 +55,19 @@ pub(super) fn check(
     let (node, host) = (handle.node(), request.host.as_deref());
     let is_foreign = |origin: &str| origin.split_once("://").map(|(_, site)| site) != host;
     // Any site may link to the status page, so this header is checked only for POST requests.
-    let is_foreign_order = request.method == Method::Post
+    let is_cross_site_post = request.method == Method::Post
         && request.fetch_site.as_deref().is_some_and(|it| !matches!(it, "same-origin" | "none"));
-    if request.origin.as_deref().is_some_and(is_foreign) || is_foreign_order {
+    if request.origin.as_deref().is_some_and(is_foreign) || is_cross_site_post {
         return Err(Refusal::new(403, "cross-site requests are not allowed\n"));
     }
-    let is_open = node.server().users.allow_anonymous();
-    if is_open {
+    let allows_anonymous = node.server().users.allow_anonymous();
+    if allows_anonymous {
         if !client.ip().to_canonical().is_loopback() && is_protected(handle) {
             let text = "this node has no password, so it accepts only local requests, except for /healthz and \
                         /readyz; set a password (--password, GRIDKV_PASSWORD) or use --protected-mode no\n";
             return Err(Refusal::new(403, text));
         }
-        if !host.is_none_or(|host| is_own_name(host, &node.config)) {
+        if !host.is_none_or(|host| is_safe_host(host, &node.config)) {
             let text = "this node has no password, so it rejects public host names; use its IP address, set \
                         a password, or configure the name with --announce\n";
             return Err(Refusal::new(403, text));
@@ -94,24 +94,24 @@ pub(super) fn user_of(request: &HttpRequest, handle: &Handle) -> Option<String> 
 /// Returns true if protected mode applies: without a password, only local clients are served.
 fn is_protected(handle: &Handle) -> bool {
     let config = &handle.node().config;
-    let are_known =
+    let requires_certificates =
         config.admin_tls && config.tls.client_certificates == ClientCertificates::Required;
     // The setting can change at run time. If the core has stopped, assume that it is enabled.
-    !are_known
+    !requires_certificates
         && block_on(handle.on_core(0, |state: &mut CoreState| state.settings.is_protected))
             .unwrap_or(true)
 }
 
 /// Returns true if a `Host` header names this node and cannot belong to a public web site.
-fn is_own_name(host: &str, config: &Config) -> bool {
+fn is_safe_host(host: &str, config: &Config) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
         _ => host,
     };
-    let bare = name.trim_start_matches('[').trim_end_matches(']');
+    let unbracketed = name.trim_start_matches('[').trim_end_matches(']');
     let name = name.trim_end_matches('.').to_ascii_lowercase();
     let announced = [&config.announce, &config.cluster.announce];
-    bare.parse::<IpAddr>().is_ok()
+    unbracketed.parse::<IpAddr>().is_ok()
         || !name.contains('.')
         || PRIVATE_DOMAINS.iter().any(|domain| name.ends_with(domain))
         || announced.into_iter().flatten().any(|it| it.host.eq_ignore_ascii_case(&name))
@@ -130,11 +130,14 @@ fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Refusal> {
         let is_wrong_password = request.credentials.is_some();
         return Err(Refusal { is_wrong_password, ..Refusal::new(401, text) });
     };
-    let word: &[u8] = if request.method == Method::Get { b"INFO" } else { b"SHUTDOWN" };
-    let command = command_of(word, || None).expect("the command is in the table");
-    user.check(command, &[word]).map_err(|_| {
-        let word = String::from_utf8_lossy(word);
-        Refusal::new(403, format!("this request requires a user with permission to run {word}\n"))
+    let command_name: &[u8] = if request.method == Method::Get { b"INFO" } else { b"SHUTDOWN" };
+    let command = command_of(command_name, || None).expect("the command is in the table");
+    user.check(command, &[command_name]).map_err(|_| {
+        let command_name = String::from_utf8_lossy(command_name);
+        Refusal::new(
+            403,
+            format!("this request requires a user with permission to run {command_name}\n"),
+        )
     })
 }
 
@@ -147,7 +150,7 @@ mod tests {
     fn foreign_host_name_is_refused() {
         let mut config = Config::default();
         config.set("announce", "kv.example.com:7379").unwrap();
-        for own in [
+        for safe in [
             "127.0.0.1:7381",
             "10.1.2.3",
             "[::1]:7381",
@@ -160,11 +163,11 @@ mod tests {
             "KV.example.com:7381",
             "kv.example.com.",
         ] {
-            assert!(is_own_name(own, &config), "{own}");
+            assert!(is_safe_host(safe, &config), "{safe}");
         }
         for foreign in ["example.com", "evil.example.com:7381", "10.0.0.1.example.com", "local.dev"]
         {
-            assert!(!is_own_name(foreign, &config), "{foreign}");
+            assert!(!is_safe_host(foreign, &config), "{foreign}");
         }
     }
 }

@@ -60,29 +60,29 @@ struct Samples {
 pub(super) struct History(Arc<(Mutex<Samples>, Condvar)>);
 
 impl History {
-    fn kept(&self) -> MutexGuard<'_, Samples> {
+    fn guard(&self) -> MutexGuard<'_, Samples> {
         // Poisoning is harmless: a panic under the lock leaves a sample either added or not.
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes samples until [`History::end`].
     pub(super) fn record(&self, handle: &Handle) {
-        let mut before = block_on(request_stats(handle)).unwrap_or_default();
+        let mut previous = block_on(request_stats(handle)).unwrap_or_default();
         let mut verdicts = Verdicts::new(Instant::now());
-        while self.pause(SAMPLE_INTERVAL) {
+        while self.wait_interval(SAMPLE_INTERVAL) {
             // A stopped or hung core yields no sample, and the page shows the gap.
-            if let Ok((mut sample, now)) = block_on(observe(handle, &before)) {
-                before = now;
+            if let Ok((mut sample, now)) = block_on(observe(handle, &previous)) {
+                previous = now;
                 handle.node().reports().set_times(sample.p99());
-                let mut kept = self.kept();
-                let sample_number = kept.next_number;
+                let mut guard = self.guard();
+                let sample_number = guard.next_number;
                 sample.number = sample_number;
-                kept.next_number += 1;
-                kept.samples.push_back(sample);
-                if kept.samples.len() > SAMPLE_COUNT {
-                    kept.samples.pop_front();
+                guard.next_number += 1;
+                guard.samples.push_back(sample);
+                if guard.samples.len() > SAMPLE_COUNT {
+                    guard.samples.pop_front();
                 }
-                drop(kept);
+                drop(guard);
                 self.0.1.notify_all();
                 let is_due = sample_number.is_multiple_of(SAMPLES_PER_REPORT);
                 if is_due && handle.is_replicated() {
@@ -97,24 +97,25 @@ impl History {
     }
 
     /// Waits for `time`. Returns `false` if recording has stopped.
-    fn pause(&self, time: Duration) -> bool {
-        let waited = self.0.1.wait_timeout_while(self.kept(), time, |kept| !kept.is_stopped);
-        !waited.unwrap_or_else(PoisonError::into_inner).0.is_stopped
+    fn wait_interval(&self, time: Duration) -> bool {
+        let wait_result =
+            self.0.1.wait_timeout_while(self.guard(), time, |guard| !guard.is_stopped);
+        !wait_result.unwrap_or_else(PoisonError::into_inner).0.is_stopped
     }
 
     /// Returns the samples from `number` on, waiting up to two intervals for one to arrive. Returns
     /// `None` if recording has stopped.
     pub(super) fn since(&self, number: u64) -> Option<Vec<Sample>> {
-        let must_wait = |kept: &mut Samples| !kept.is_stopped && kept.next_number <= number;
-        let waited = self.0.1.wait_timeout_while(self.kept(), 2 * SAMPLE_INTERVAL, must_wait);
-        let (kept, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        let new = kept.samples.iter().filter(|sample| sample.number >= number);
-        (!kept.is_stopped).then(|| new.cloned().collect())
+        let must_wait = |guard: &mut Samples| !guard.is_stopped && guard.next_number <= number;
+        let wait_result = self.0.1.wait_timeout_while(self.guard(), 2 * SAMPLE_INTERVAL, must_wait);
+        let (guard, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
+        let new = guard.samples.iter().filter(|sample| sample.number >= number);
+        (!guard.is_stopped).then(|| new.cloned().collect())
     }
 
     /// Stops recording, and wakes all threads that wait for a sample.
     pub(super) fn end(&self) {
-        self.kept().is_stopped = true;
+        self.guard().is_stopped = true;
         self.0.1.notify_all();
     }
 }
@@ -132,13 +133,18 @@ impl Sample {
     }
 }
 
-/// Takes a sample. `before` holds the cumulative latency histograms at the previous sample.
-async fn observe(handle: &Handle, before: &RequestStats) -> Result<(Sample, RequestStats), Error> {
+/// Takes a sample. `previous` holds the cumulative latency histograms at the previous sample.
+async fn observe(
+    handle: &Handle,
+    previous: &RequestStats,
+) -> Result<(Sample, RequestStats), Error> {
     let (now, totals) = (request_stats(handle).await?, Totals::collect(handle).await?);
     let mut rates = [0.0; 3];
     let mut latencies = [None; 3];
-    for (at, ((_, now), (_, before))) in now.families().iter().zip(before.families()).enumerate() {
-        let since = since(now, &before);
+    for (at, ((_, now), (_, previous))) in
+        now.families().iter().zip(previous.families()).enumerate()
+    {
+        let since = since(now, &previous);
         rates[at] = count(&since) / SAMPLE_INTERVAL.as_secs_f64();
         latencies[at] = (!since.histogram.is_empty()).then(|| quantiles(&since));
     }
@@ -162,9 +168,9 @@ async fn observe(handle: &Handle, before: &RequestStats) -> Result<(Sample, Requ
 }
 
 /// Returns the difference between two histograms, or all of `now` if they were reset in between.
-fn since(now: &CommandLatency, before: &CommandLatency) -> CommandLatency {
+fn since(now: &CommandLatency, previous: &CommandLatency) -> CommandLatency {
     let mut since = now.clone();
-    if since.histogram.subtract(&before.histogram).is_err() {
+    if since.histogram.subtract(&previous.histogram).is_err() {
         since = now.clone();
     }
     since

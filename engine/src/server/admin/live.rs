@@ -68,7 +68,7 @@ pub(super) fn stream(out: &mut impl Write, handle: &Handle, history: &History) -
 /// Collects the data of one event from all cores.
 async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     let overview = Overview::collect(handle).await?;
-    let shown = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let lossy_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let slow = |runtime: &mut ServerCore| {
         let entries = runtime.state.slowlog.entries(LogKind::Slow);
         entries.take(ROW_COUNT).cloned().collect::<Vec<SlowEntry>>()
@@ -81,7 +81,7 @@ async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
         micros: entry.amount,
         words: name_and_keys(&entry.arguments.iter().map(Vec::as_slice).collect::<Vec<_>>())
             .into_iter()
-            .map(shown)
+            .map(lossy_text)
             .collect(),
         client: entry.client_address,
     });
@@ -92,8 +92,8 @@ async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
         overview,
         samples,
         slow: slow.collect(),
-        hot: hot.into_iter().map(|it| (shown(&it.key), it.per_second)).collect(),
-        big: big.into_iter().map(|(key, bytes)| (shown(&key), bytes)).collect(),
+        hot: hot.into_iter().map(|it| (lossy_text(&it.key), it.per_second)).collect(),
+        big: big.into_iter().map(|(key, bytes)| (lossy_text(&key), bytes)).collect(),
         config: handle.on_core(0, config).await?,
     })
 }

@@ -39,7 +39,7 @@ use percent_encoding::percent_decode_str;
 use self::access::{Refusal, check};
 use self::history::History;
 use self::overview::Overview;
-use self::pending::{PendingConnection, PendingConnections, Settled};
+use self::pending::{PendingConnection, PendingConnections, PollResult};
 use self::unidentified::UnidentifiedClients;
 use crate::api::handle::Handle;
 use crate::api::health::Health;
@@ -114,9 +114,9 @@ impl Admin {
         let tls = config.admin_tls.then(|| identify(&config.tls)).transpose();
         let tls = tls.map_err(|problem| OpenError::Option { option: "admin_tls", problem })?;
         let listener = Arc::new(listen(address, "admin")?);
-        let failed =
+        let listen_error =
             |source| OpenError::Listen { address: address.to_string(), option: "admin", source };
-        listener.set_nonblocking(true).map_err(failed)?;
+        listener.set_nonblocking(true).map_err(listen_error)?;
         let address = listener.local_addr().ok();
         let is_stopping = Arc::new(AtomicBool::new(false));
         let (accepting, stopping) = (Arc::clone(&listener), Arc::clone(&is_stopping));
@@ -124,9 +124,10 @@ impl Admin {
         let thread = |name: &str| std::thread::Builder::new().name(name.to_owned());
         let mut admin =
             Self { listener, is_stopping, history: history.clone(), threads: Vec::new(), address };
-        let (recorded, recording) = (history.clone(), handle.clone());
-        let recorder = thread("gridkv-history").spawn(move || recorded.record(&recording));
-        admin.threads.push(recorder.map_err(failed)?);
+        let (recorder_history, recorder_handle) = (history.clone(), handle.clone());
+        let recorder =
+            thread("gridkv-history").spawn(move || recorder_history.record(&recorder_handle));
+        admin.threads.push(recorder.map_err(listen_error)?);
         let (served_count, page_count) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let probe_count = AtomicUsize::new(0);
         let unidentified = UnidentifiedClients::new();
@@ -139,10 +140,10 @@ impl Admin {
             probe_count,
             page_count,
         });
-        let pending = PendingConnections::new(&accepting).map_err(failed)?;
+        let pending = PendingConnections::new(&accepting).map_err(listen_error)?;
         let accepting = move || accept(&accepting, pending, &service, &stopping);
         let unidentified = thread("gridkv-admin").spawn(accepting);
-        admin.threads.push(unidentified.map_err(failed)?);
+        admin.threads.push(unidentified.map_err(listen_error)?);
         Ok(admin)
     }
 
@@ -176,15 +177,16 @@ fn accept(
     // as the cores.
     let _ = rustix::process::nice(NICE);
     while !is_stopping.load(Ordering::Acquire) {
-        let due = service.unidentified.expire().map(|due| due.max(Duration::from_millis(1)));
-        match pending.wait(due) {
-            Ok(Settled { ready, gone }) => {
+        let timeout =
+            service.unidentified.expire().map(|timeout| timeout.max(Duration::from_millis(1)));
+        match pending.wait(timeout) {
+            Ok(PollResult { ready, closed }) => {
                 for connection in ready {
                     service.unidentified.on_request(connection.number);
                     start(connection, service);
                 }
-                for connection in gone {
-                    service.unidentified.leave(connection.number);
+                for connection in closed {
+                    service.unidentified.release(connection.number);
                 }
             }
             Err(error) => {
@@ -205,7 +207,7 @@ fn accept(
                         start(connection, service);
                     } else if let Err(error) = pending.add(connection) {
                         tracing::warn!(%error, "admin port: cannot register a connection with epoll");
-                        service.unidentified.leave(number);
+                        service.unidentified.release(number);
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -223,19 +225,20 @@ fn accept(
 /// Serves a connection on its own thread.
 fn start(connection: PendingConnection, service: &Arc<Service>) {
     let PendingConnection { stream, client, number } = connection;
-    let own = Arc::clone(service);
+    let shared = Arc::clone(service);
     let started = std::thread::Builder::new().name("gridkv-admin".to_owned()).spawn(move || {
-        let served = stream.set_write_timeout(Some(WRITE_TIMEOUT)).and_then(|()| match &own.tls {
-            None => serve(stream, number, client, &own),
-            Some(tls) => serve(tls.serve(stream), number, client, &own),
-        });
-        own.unidentified.leave(number);
+        let served =
+            stream.set_write_timeout(Some(WRITE_TIMEOUT)).and_then(|()| match &shared.tls {
+                None => serve(stream, number, client, &shared),
+                Some(tls) => serve(tls.serve(stream), number, client, &shared),
+            });
+        shared.unidentified.release(number);
         if let Err(error) = served {
             tracing::debug!(%error, "admin port: closing a connection after an error");
         }
     });
     if started.is_err() {
-        service.unidentified.leave(number);
+        service.unidentified.release(number);
     }
 }
 
@@ -254,7 +257,7 @@ fn serve(
     if request.is_probe() {
         // The request is complete, so the deadline no longer applies, however long a busy node
         // takes to respond.
-        if !service.unidentified.leave(number) {
+        if !service.unidentified.release(number) {
             return Err(io::ErrorKind::TimedOut.into());
         }
         let (status, text) = if service.probe_count.fetch_add(1, Ordering::AcqRel) < PROBE_COUNT_MAX
@@ -279,7 +282,7 @@ fn serve(
         }
         return respond(&mut stream, TEXT, status, &text);
     }
-    if !service.unidentified.leave(number) {
+    if !service.unidentified.release(number) {
         return Err(io::ErrorKind::TimedOut.into());
     }
     let served_count = service.served_count.fetch_add(1, Ordering::AcqRel);
@@ -352,12 +355,12 @@ fn respond(stream: &mut impl Write, kind: &str, status: u16, body: &str) -> io::
          Content-Length: {}\r\nConnection: close\r\n\r\n",
         body.len()
     );
-    let begun = Instant::now();
-    for piece in std::iter::once(head.as_bytes()).chain(body.as_bytes().chunks(CHUNK_BYTES)) {
-        if begun.elapsed() > RESPONSE_TIMEOUT {
+    let started_at = Instant::now();
+    for chunk_bytes in std::iter::once(head.as_bytes()).chain(body.as_bytes().chunks(CHUNK_BYTES)) {
+        if started_at.elapsed() > RESPONSE_TIMEOUT {
             return Err(io::ErrorKind::TimedOut.into());
         }
-        stream.write_all(piece)?;
+        stream.write_all(chunk_bytes)?;
     }
     stream.flush()
 }
@@ -396,10 +399,10 @@ fn credentials(header: &httparse::Header<'_>) -> Option<(Vec<u8>, Vec<u8>)> {
         return None;
     }
     let (scheme, encoded) = header.value.split_at_checked(6)?;
-    let plain = BASE64_STANDARD.decode(encoded.trim_ascii()).ok()?;
-    let colon = plain.iter().position(|byte| *byte == b':')?;
+    let decoded = BASE64_STANDARD.decode(encoded.trim_ascii()).ok()?;
+    let colon = decoded.iter().position(|byte| *byte == b':')?;
     let is_basic = scheme.eq_ignore_ascii_case(b"basic ");
-    is_basic.then(|| (plain[..colon].to_vec(), plain[colon + 1..].to_vec()))
+    is_basic.then(|| (decoded[..colon].to_vec(), decoded[colon + 1..].to_vec()))
 }
 
 /// Returns true if `head` is a valid but incomplete request head.
@@ -466,7 +469,7 @@ fn page(target: &str, handle: &Handle) -> (u16, String) {
     }
 }
 
-/// Executes an operator command sent by `gridkv drain`, `leave`, `remove` and similar subcommands.
+/// Executes an operator command sent by `gridkv drain`, `release`, `remove` and similar subcommands.
 fn order(target: &str, handle: &Handle) -> (u16, String) {
     let (path, query) = target.split_once('?').unwrap_or((target, ""));
     let value = |name: &str| {
@@ -482,8 +485,8 @@ fn order(target: &str, handle: &Handle) -> (u16, String) {
             return (400, "missing parameter name=NAME\n".to_owned());
         };
         return match crate::peers::backup::snapshot_cluster(handle, &name) {
-            Ok(taken) => (200, taken + "\n"),
-            Err(why) => (409, why + "\n"),
+            Ok(directories) => (200, directories + "\n"),
+            Err(message) => (409, message + "\n"),
         };
     }
     if path == "/drain" {
@@ -504,7 +507,9 @@ fn order(target: &str, handle: &Handle) -> (u16, String) {
         ("/replicas", _) => {
             let number = |name| value(name).map_or(Some(0), |text| text.parse::<u8>().ok());
             match (number("count"), number("min_copies")) {
-                (Some(count), Some(least)) => AdminRequest::Replicas(count, least),
+                (Some(count), Some(write_replicas_min)) => {
+                    AdminRequest::Replicas(count, write_replicas_min)
+                }
                 _ => return (400, "expected count=N and optionally min_copies=M\n".to_owned()),
             }
         }
@@ -514,14 +519,14 @@ fn order(target: &str, handle: &Handle) -> (u16, String) {
             return (400, "missing parameter member=NAME\n".to_owned());
         }
         _ => {
-            let known = "/drain, /leave, /remove, /revoke, /cancel, /replicas, /repair, /recover, \
+            let operations = "/drain, /leave, /remove, /revoke, /cancel, /replicas, /repair, /recover, \
                          /snapshot";
-            return (404, format!("not found; available operations: {known}\n"));
+            return (404, format!("not found; available operations: {operations}\n"));
         }
     };
     match block_on(crate::peers::changes::order(handle, order)) {
-        Ok(Ok(done)) => (200, done + "\n"),
-        Ok(Err(why)) => (409, why + "\n"),
+        Ok(Ok(summary)) => (200, summary + "\n"),
+        Ok(Err(message)) => (409, message + "\n"),
         Err(error) => (503, format!("{error}\n")),
     }
 }
@@ -541,7 +546,7 @@ fn repair(handle: &Handle, id: Option<String>) -> (u16, String) {
 }
 
 fn metrics(handle: &Handle, query: &str) -> (u16, String) {
-    match block_on(handle.metrics_of(query == "per_core=1")) {
+    match block_on(handle.render_metrics(query == "per_core=1")) {
         Ok(text) => (200, text),
         Err(error) => (503, format!("{error}\n")),
     }
@@ -573,7 +578,7 @@ fn health(handle: &Handle) -> (u16, String) {
 fn readiness(handle: &Handle, is_ready: fn(&Health) -> bool) -> (u16, String) {
     match block_on(handle.health()) {
         Ok(health) if is_ready(&health) => match &health.writes_refused {
-            Some(why) => (200, format!("ready for reads and deletions; {why}\n")),
+            Some(message) => (200, format!("ready for reads and deletions; {message}\n")),
             None => (200, "ready\n".to_owned()),
         },
         Ok(health) if health.reasons().is_empty() => {

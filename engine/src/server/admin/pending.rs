@@ -49,11 +49,11 @@ enum RequestState {
 
 /// Connections that are no longer pending.
 #[derive(Default)]
-pub(super) struct Settled {
+pub(super) struct PollResult {
     /// Connections whose request can be read without blocking.
     pub(super) ready: Vec<PendingConnection>,
     /// Connections that closed before their request was complete.
-    pub(super) gone: Vec<PendingConnection>,
+    pub(super) closed: Vec<PendingConnection>,
 }
 
 impl PendingConnections {
@@ -79,35 +79,36 @@ impl PendingConnections {
         Ok(())
     }
 
-    /// Waits until a client connects, `due` elapses, or a pending connection completes its request
+    /// Waits until a client connects, `timeout` elapses, or a pending connection completes its request
     /// or closes.
     ///
     /// # Errors
     ///
     /// Returns the error from epoll.
-    pub(super) fn wait(&mut self, due: Option<Duration>) -> io::Result<Settled> {
-        let limit = due.map(|it| Timespec::try_from(it).expect("the timeout fits a timespec"));
+    pub(super) fn wait(&mut self, timeout: Option<Duration>) -> io::Result<PollResult> {
+        let timespec =
+            timeout.map(|it| Timespec::try_from(it).expect("the timeout fits a timespec"));
         let mut events: Vec<Event> = Vec::with_capacity(EVENT_COUNT_MAX);
-        match epoll::wait(&self.epoll, spare_capacity(&mut events), limit.as_ref()) {
+        match epoll::wait(&self.epoll, spare_capacity(&mut events), timespec.as_ref()) {
             Err(error) if error != rustix::io::Errno::INTR => return Err(error.into()),
             _ => {}
         }
-        let mut settled = Settled::default();
+        let mut result = PollResult::default();
         for Event { flags, data, .. } in events {
             let number = data.u64();
             let Some(connection) = self.waiting.get(&number) else { continue };
             let end = EventFlags::RDHUP | EventFlags::HUP | EventFlags::ERR;
-            let others = match request_state(&connection.stream) {
-                RequestState::Complete => &mut settled.ready,
+            let destination = match request_state(&connection.stream) {
+                RequestState::Complete => &mut result.ready,
                 RequestState::Partial if !flags.intersects(end) => continue,
-                RequestState::Partial | RequestState::Closed => &mut settled.gone,
+                RequestState::Partial | RequestState::Closed => &mut result.closed,
             };
             // The accept thread holds a duplicate of the socket, so closing this descriptor would
             // not deregister it.
             epoll::delete(&self.epoll, &connection.stream)?;
-            others.extend(self.waiting.remove(&number));
+            destination.extend(self.waiting.remove(&number));
         }
-        Ok(settled)
+        Ok(result)
     }
 }
 
@@ -141,24 +142,26 @@ mod tests {
             let (stream, client) = listener.accept().unwrap();
             pending.add(PendingConnection { stream, client, number }).unwrap();
         }
-        let whole = b"GET /healthz HTTP/1.1\r\n\r\n";
+        let request = b"GET /healthz HTTP/1.1\r\n\r\n";
         // Idle, partial request, complete request, invalid request, and closed.
-        for (end, bytes) in ends.iter_mut().zip([&b""[..], &whole[..9], whole, b"\x00\x01", b""]) {
+        for (end, bytes) in
+            ends.iter_mut().zip([&b""[..], &request[..9], request, b"\x00\x01", b""])
+        {
             end.write_all(bytes).unwrap();
         }
         ends.truncate(4);
-        let (mut ready, mut gone) = (Vec::new(), Vec::new());
+        let (mut ready, mut closed) = (Vec::new(), Vec::new());
         let mut poll_until = |count: usize| {
-            while ready.len() + gone.len() < count {
-                let settled = pending.wait(None).unwrap();
-                ready.extend(settled.ready.iter().map(|it| it.number));
-                gone.extend(settled.gone.iter().map(|it| it.number));
+            while ready.len() + closed.len() < count {
+                let result = pending.wait(None).unwrap();
+                ready.extend(result.ready.iter().map(|it| it.number));
+                closed.extend(result.closed.iter().map(|it| it.number));
             }
             ready.sort_unstable();
-            (ready.clone(), gone.clone())
+            (ready.clone(), closed.clone())
         };
         assert_eq!(poll_until(3), (vec![2, 3], vec![4]));
-        ends[1].write_all(&whole[9..]).unwrap();
+        ends[1].write_all(&request[9..]).unwrap();
         assert_eq!(poll_until(4), (vec![1, 2, 3], vec![4]));
         assert_eq!(pending.waiting.len(), 1);
     }

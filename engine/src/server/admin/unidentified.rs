@@ -18,8 +18,8 @@ use crate::runtime::sockets::pre_auth::{Origin, Rules, UnidentifiedPeers};
 const RULES: Rules = Rules {
     count_max: 256,
     count_per_address: 256,
-    silence_max: Duration::from_millis(500),
-    patience: Duration::from_secs(2),
+    first_bytes_timeout: Duration::from_millis(500),
+    auth_timeout: Duration::from_secs(2),
 };
 
 /// The unauthenticated connections of the admin port. Their threads block on their sockets, so a
@@ -44,24 +44,24 @@ fn has_probe(stream: &TcpStream) -> bool {
     let mut head = [0; 1_024];
     let flags = RecvFlags::PEEK | RecvFlags::DONTWAIT;
     let Ok((len, _)) = rustix::net::recv(stream, &mut head[..], flags) else { return false };
-    let begins = |probe: &&str| head.starts_with(format!("GET {probe} ").as_bytes());
-    PROBES.iter().any(begins) && head[..len].ends_with(b"\r\n\r\n")
+    let is_prefix = |probe: &&str| head.starts_with(format!("GET {probe} ").as_bytes());
+    PROBES.iter().any(is_prefix) && head[..len].ends_with(b"\r\n\r\n")
 }
 
 impl Waiting {
     /// Moves connections whose probe has arrived in the meantime to the reserved slots. Returns the
     /// connections that must be closed.
-    fn without_probes(&mut self, now: Instant, unauthenticated: Vec<u64>) -> Vec<u64> {
-        let mut gone = Vec::new();
+    fn spare_probes(&mut self, now: Instant, unauthenticated: Vec<u64>) -> Vec<u64> {
+        let mut evicted = Vec::new();
         for number in unauthenticated {
             if self.probes.contains(&number) || self.sockets.get(&number).is_some_and(has_probe) {
                 let origin = Origin { address: None, is_known: true };
-                gone.extend(self.unauthenticated.admit(now, number, origin));
+                evicted.extend(self.unauthenticated.admit(now, number, origin));
             } else {
-                gone.push(number);
+                evicted.push(number);
             }
         }
-        gone
+        evicted
     }
 }
 
@@ -85,10 +85,10 @@ impl UnidentifiedClients {
         waiting.next += 1;
         let now = Instant::now();
         let origin = Origin { address: Some(client.ip()), is_known: has_probe(stream) };
-        let gone = waiting.unauthenticated.admit(now, number, origin);
+        let evicted = waiting.unauthenticated.admit(now, number, origin);
         waiting.sockets.insert(number, socket);
-        let gone = waiting.without_probes(now, gone);
-        self.evict(&mut waiting, now, gone);
+        let evicted = waiting.spare_probes(now, evicted);
+        self.evict(&mut waiting, now, evicted);
         Some(number)
     }
 
@@ -106,22 +106,22 @@ impl UnidentifiedClients {
     pub(super) fn expire(&self) -> Option<Duration> {
         let mut waiting = self.lock();
         let now = Instant::now();
-        let late = waiting.unauthenticated.expire(now);
+        let expired = waiting.unauthenticated.expire(now);
         // On a busy machine a probe may reach its deadline while waiting for its thread.
-        let late = waiting.without_probes(now, late);
-        self.evict(&mut waiting, now, late);
+        let expired = waiting.spare_probes(now, expired);
+        self.evict(&mut waiting, now, expired);
         waiting.unauthenticated.due_at().map(|at| at.saturating_duration_since(now))
     }
 
     /// Shuts down the sockets of evicted connections and wakes their delayed threads.
-    fn evict(&self, waiting: &mut Waiting, now: Instant, gone: Vec<u64>) {
-        for number in &gone {
+    fn evict(&self, waiting: &mut Waiting, now: Instant, evicted: Vec<u64>) {
+        for number in &evicted {
             if let Some(socket) = waiting.sockets.remove(number) {
                 // This fails if the client has already disconnected.
                 let _ = socket.shutdown(Shutdown::Both);
             }
         }
-        if !gone.is_empty() {
+        if !evicted.is_empty() {
             self.has_changed.notify_all();
         }
         if let Some(count) = waiting.unauthenticated.report(now) {
@@ -131,7 +131,7 @@ impl UnidentifiedClients {
 
     /// Stops tracking a connection that is being served or has closed. Returns false if it had
     /// already been evicted.
-    pub(super) fn leave(&self, number: u64) -> bool {
+    pub(super) fn release(&self, number: u64) -> bool {
         let mut waiting = self.lock();
         waiting.sockets.remove(&number);
         waiting.probes.remove(&number);
@@ -140,9 +140,9 @@ impl UnidentifiedClients {
 
     /// Waits for `delay`, or until the connection is evicted.
     pub(super) fn delay(&self, number: u64, delay: Duration) {
-        let is_in = |waiting: &mut Waiting| waiting.sockets.contains_key(&number);
+        let is_tracked = |waiting: &mut Waiting| waiting.sockets.contains_key(&number);
         // The outcome of the wait does not matter.
-        drop(self.has_changed.wait_timeout_while(self.lock(), delay, is_in));
+        drop(self.has_changed.wait_timeout_while(self.lock(), delay, is_tracked));
     }
 }
 
@@ -171,7 +171,7 @@ mod tests {
             for _ in 0..RULES.count_max {
                 clients.admit(&end, client).unwrap();
             }
-            assert_eq!(clients.leave(number), stays, "{target}");
+            assert_eq!(clients.release(number), stays, "{target}");
         }
     }
 }

@@ -21,21 +21,22 @@ impl Verdicts {
 
     pub(super) fn observe(&mut self, events: &Events, now: Instant, health: &Health) {
         let verdict = health.verdict();
-        let before = std::mem::replace(&mut self.verdict, verdict);
+        let previous = std::mem::replace(&mut self.verdict, verdict);
         if verdict == HealthVerdict::Ok {
-            if before != HealthVerdict::Ok {
-                let took = Duration::from_secs(now.saturating_duration_since(self.since).as_secs());
-                events.note(format!("OK again after {}", humantime::format_duration(took)));
+            if previous != HealthVerdict::Ok {
+                let elapsed =
+                    Duration::from_secs(now.saturating_duration_since(self.since).as_secs());
+                events.note(format!("OK again after {}", humantime::format_duration(elapsed)));
             }
             self.kinds.clear();
             return;
         }
-        if before == HealthVerdict::Ok {
+        if previous == HealthVerdict::Ok {
             self.since = now;
         }
         let count = self.kinds.len();
         self.kinds.extend(health.reasons().iter().map(|reason| kind_of(reason)));
-        if verdict != before || self.kinds.len() > count {
+        if verdict != previous || self.kinds.len() > count {
             events.warn(health.to_string());
         }
     }

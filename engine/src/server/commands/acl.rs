@@ -12,22 +12,22 @@ use super::SessionCall;
 
 type Result<T = ()> = std::result::Result<T, Failure>;
 
-fn texts(words: &[&[u8]]) -> Vec<String> {
-    words.iter().map(|word| text(word)).collect()
+fn texts(args: &[&[u8]]) -> Vec<String> {
+    args.iter().map(|arg| text(arg)).collect()
 }
 
 /// Converts arguments to text, rejecting invalid UTF-8. Lossy conversion would change the meaning
 /// of names and rules.
-fn exact_texts<'w>(words: &[&'w [u8]]) -> Result<Vec<&'w str>> {
-    let exact = |word: &&'w [u8]| std::str::from_utf8(word).ok();
-    let texts = words.iter().map(exact).collect::<Option<_>>();
+fn exact_texts<'w>(args: &[&'w [u8]]) -> Result<Vec<&'w str>> {
+    let exact = |arg: &&'w [u8]| std::str::from_utf8(arg).ok();
+    let texts = args.iter().map(exact).collect::<Option<_>>();
     texts.ok_or_else(|| Failure::text("ERR Names, passwords and rules of users must be UTF-8"))
 }
 
 /// `ACL SETUSER name [rule ...]`
 pub(super) fn set_user(call: &mut SessionCall<'_, '_>) -> Result {
-    let words = exact_texts(&call.arguments[2..])?;
-    let set = call.state.shared.users.set(words[0], &words[1..]);
+    let args = exact_texts(&call.arguments[2..])?;
+    let set = call.state.shared.users.set(args[0], &args[1..]);
     set.map_err(|problem| Failure::text(format!("ERR {problem}")))?;
     call.reply.ok();
     Ok(())
@@ -74,8 +74,8 @@ pub(super) fn get_user(call: &mut SessionCall<'_, '_>) -> Result {
 
 fn write_selector(reply: &mut Reply<'_>, selector: &Selector) {
     let (commands, keys) = (selector.command_rules(), selector.key_rules());
-    for word in ["commands", &commands, "keys", &keys, "channels", &selector.channel_rules()] {
-        reply.bulk(word.as_bytes());
+    for arg in ["commands", &commands, "keys", &keys, "channels", &selector.channel_rules()] {
+        reply.bulk(arg.as_bytes());
     }
 }
 
@@ -108,7 +108,7 @@ pub(super) fn who_am_i(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `ACL CAT [category]`
 pub(super) fn categories(call: &mut SessionCall<'_, '_>) -> Result {
-    let found: Vec<String> = match call.arguments[2..] {
+    let matching: Vec<String> = match call.arguments[2..] {
         [] => {
             let all = all().iter().flat_map(rules::categories);
             let names: std::collections::BTreeSet<&str> = all.collect();
@@ -116,16 +116,16 @@ pub(super) fn categories(call: &mut SessionCall<'_, '_>) -> Result {
         }
         [category] => {
             let category = text(category).to_ascii_lowercase();
-            let found = names_of(&format!("@{category}"));
-            if found.is_empty() {
+            let matching = names_of(&format!("@{category}"));
+            if matching.is_empty() {
                 return Err(Failure::text(format!("ERR Unknown category '{category}'")));
             }
-            found.iter().map(|command| command.name.to_owned()).collect()
+            matching.iter().map(|command| command.name.to_owned()).collect()
         }
         _ => return Err(Failure::Syntax),
     };
-    call.reply.array(found.len());
-    found.iter().for_each(|name| call.reply.bulk(name.as_bytes()));
+    call.reply.array(matching.len());
+    matching.iter().for_each(|name| call.reply.bulk(name.as_bytes()));
     Ok(())
 }
 
@@ -135,20 +135,22 @@ pub(super) fn dry_run(call: &mut SessionCall<'_, '_>) -> Result {
     let Some(user) = call.state.shared.users.get(&name) else {
         return Err(Failure::text(format!("ERR User '{name}' not found")));
     };
-    let words = &call.arguments[3..];
-    let command = command_of(words[0], || words.get(1).copied());
+    let args = &call.arguments[3..];
+    let command = command_of(args[0], || args.get(1).copied());
     let Some(command) = command.filter(|command| !command.has(Flag::Internal)) else {
-        return Err(Failure::text(format!("ERR Command '{}' not found", text(words[0]))));
+        return Err(Failure::text(format!("ERR Command '{}' not found", text(args[0]))));
     };
-    if !command.takes(words.len()) {
+    if !command.takes(args.len()) {
         return Err(Failure::Arity(command.name.to_owned()));
     }
-    match user.check(command, words) {
+    match user.check(command, args) {
         Ok(()) => call.reply.ok(),
         Err(denied) if matches!(denied.reason, Reason::Key | Reason::Channel) => {
-            let what = denied.reason.name();
-            let text =
-                format!("User {name} has no permissions to access the '{}' {what}", denied.object);
+            let object_kind = denied.reason.name();
+            let text = format!(
+                "User {name} has no permissions to access the '{}' {object_kind}",
+                denied.object
+            );
             call.reply.bulk(text.as_bytes());
         }
         Err(denied) => call.reply.bulk(denied.sentence(&user).as_bytes()),
@@ -158,7 +160,7 @@ pub(super) fn dry_run(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `ACL GENPASS [bits]`
 pub(super) fn generate_password(call: &mut SessionCall<'_, '_>) -> Result {
-    let bits = call.arguments.get(2).map_or(Ok(256), |word| integer(word))?;
+    let bits = call.arguments.get(2).map_or(Ok(256), |arg| integer(arg))?;
     if !(1..=4_096).contains(&bits) {
         let text = "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number \
                     up to 4096";
@@ -177,12 +179,12 @@ pub(super) fn generate_password(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn log(call: &mut SessionCall<'_, '_>) -> Result {
     let refusals = &call.state.shared.users.refusals;
     let count = match call.arguments.get(2) {
-        Some(word) if is_word(word, "RESET") => {
+        Some(arg) if is_word(arg, "RESET") => {
             refusals.clear();
             call.reply.ok();
             return Ok(());
         }
-        Some(word) => usize::try_from(integer(word)?).unwrap_or(0),
+        Some(arg) => usize::try_from(integer(arg)?).unwrap_or(0),
         None => 10,
     };
     let refusals = refusals.latest(count);

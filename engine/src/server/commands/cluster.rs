@@ -40,9 +40,9 @@ async fn redis_view(call: &TaskCall) -> Result<(Status, RedisClusterView), Failu
     check_enabled(&call.handle)?;
     let status = Status::collect(&call.handle).await?;
     let announced = call.handle.node().config.announce.clone();
-    let reached = announced.or_else(|| call.client.local_address.map(Endpoint::from));
+    let local_endpoint = announced.or_else(|| call.client.local_address.map(Endpoint::from));
     let redis_view =
-        RedisClusterView::new(&status, reached, call.handle.node().config.cluster.quorums());
+        RedisClusterView::new(&status, local_endpoint, call.handle.node().config.cluster.quorums());
     Ok((status, redis_view))
 }
 
@@ -203,7 +203,7 @@ pub(crate) fn slots(call: TaskCall) -> Task {
 /// `READONLY`, `READWRITE` and `ASKING`. Cluster-aware clients send them, but they do not affect
 /// routing because any node serves any key.
 pub(crate) fn no_effect(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
-    check_enabled(&Handle::of_command(&call.state.node))?;
+    check_enabled(&Handle::for_command(&call.state.node))?;
     call.client.scope.mark_cluster_aware(None);
     call.reply.ok();
     Ok(())
@@ -222,9 +222,9 @@ pub(crate) fn count_keys_in_slot(call: TaskCall) -> Task {
         let slot = slot.ok_or_else(|| Failure::text("ERR Invalid slot"))?;
         let (mut next, mut count) = (Some(slot.first()), 0);
         while let Some(from) = next {
-            let seen;
-            (seen, next) = step(&call.handle, from, |_| ()).await?;
-            count += seen.len();
+            let visited;
+            (visited, next) = step(&call.handle, from, |_| ()).await?;
+            count += visited.len();
         }
         call.reply(|reply| reply.integer(len_integer(count)));
         Ok(())
@@ -236,24 +236,24 @@ pub(crate) fn keys_in_slot(call: TaskCall) -> Task {
     Box::pin(async move {
         let slot = slot_of_number(integer(&call.arguments[2])?);
         let count_max = usize::try_from(integer(&call.arguments[3])?).ok();
-        let wanted = slot.zip(count_max);
+        let valid = slot.zip(count_max);
         let (slot, count_max) =
-            wanted.ok_or_else(|| Failure::text("ERR Invalid slot or number of keys"))?;
+            valid.ok_or_else(|| Failure::text("ERR Invalid slot or number of keys"))?;
         let limit = call.handle.node().config.output_limit;
         let (mut next, mut count, mut bytes) = (Some(slot.first()), 0, 0);
         let (mut pieces, mut piece) = (vec![Vec::new()], Vec::new());
         while let Some(from) = next.filter(|_| count < count_max) {
-            let mut found;
-            (found, next) = step(&call.handle, from, <[u8]>::to_vec).await?;
-            found.truncate(count_max - count);
-            bytes += found.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
+            let mut keys_found;
+            (keys_found, next) = step(&call.handle, from, <[u8]>::to_vec).await?;
+            keys_found.truncate(count_max - count);
+            bytes += keys_found.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
             if bytes > limit {
-                let why = "ERR the reply would exceed output_limit; request fewer keys";
-                return Err(Failure::text(why));
+                let message = "ERR the reply would exceed output_limit; request fewer keys";
+                return Err(Failure::text(message));
             }
-            count += found.len();
+            count += keys_found.len();
             let mut reply = Reply::new(&mut piece, call.protocol);
-            found.iter().for_each(|key| reply.bulk(key));
+            keys_found.iter().for_each(|key| reply.bulk(key));
             if piece.len() >= PIECE_BYTES {
                 pieces.push(std::mem::take(&mut piece));
             }
@@ -270,22 +270,22 @@ fn slot_of_number(number: i64) -> Option<Slot> {
     u16::try_from(number).ok().and_then(Slot::new)
 }
 
-/// Scans one step of this node's live keys in the slot of `from`. Returns the result of `note` for
+/// Scans one step of this node's live keys in the slot of `from`. Returns the result of `extract` for
 /// each key, and the position at which to resume, or `None` at the end of the slot.
 async fn step<T: Send + 'static>(
     handle: &Handle,
     from: Token,
-    note: fn(&[u8]) -> T,
+    extract: fn(&[u8]) -> T,
 ) -> Result<(Vec<T>, Option<Token>), Error> {
     let slot = from.slot();
     let work = move |shards: &mut Shards| {
-        let mut notes = Vec::new();
+        let mut items = Vec::new();
         let next = shards.of(from).walk(from, STEP_POSITIONS, &mut |entry| {
             if entry.token.slot() == slot {
-                notes.push(note(entry.key));
+                items.push(extract(entry.key));
             }
         })?;
-        Ok((notes, next.filter(|next| *next <= slot.last())))
+        Ok((items, next.filter(|next| *next <= slot.last())))
     };
     handle.retry_on(handle.node().layout.core_of(from), work).await
 }
@@ -293,7 +293,7 @@ async fn step<T: Send + 'static>(
 /// `GRIDKV CONSISTENCY [one | quorum | all | linearizable | N]`: gets or sets the consistency level
 /// of this connection.
 pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
-    let word = match call.arguments[2..] {
+    let arg = match call.arguments[2..] {
         [] => {
             let level = match call.client.level {
                 Level::One => "one".to_owned(),
@@ -305,10 +305,10 @@ pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result<(), Failure>
             call.reply.bulk(level.as_bytes());
             return Ok(());
         }
-        [word] => word,
+        [arg] => arg,
         _ => return Err(Failure::Arity("gridkv|consistency".to_owned())),
     };
-    call.client.level = parse_level(word)?;
+    call.client.level = parse_level(arg)?;
     call.reply.ok();
     Ok(())
 }
@@ -343,8 +343,8 @@ pub(crate) fn wait(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
 
 /// `WAITAOF numlocal numreplicas timeout`: like `WAIT`, for writes on disk.
 pub(crate) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
-    for word in &call.arguments[1..] {
-        integer(word)?;
+    for arg in &call.arguments[1..] {
+        integer(arg)?;
     }
     let is_durable = call.state.core.shards.have_logs()
         && call.state.settings.durability == gridkv_storage::Durability::Commit;
@@ -360,7 +360,7 @@ pub(crate) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result<(), Failure
 pub(crate) fn scope(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
     match call.arguments[2..] {
         [] => {
-            let scope = match call.client.scope.known() {
+            let scope = match call.client.scope.effective() {
                 None => "auto",
                 Some(Scope::All) => "cluster",
                 Some(Scope::Led) => "node",
@@ -368,9 +368,9 @@ pub(crate) fn scope(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
             call.reply.bulk(scope.as_bytes());
             return Ok(());
         }
-        [word] if is_word(word, "auto") => call.client.scope.fix(None),
-        [word] if is_word(word, "cluster") => call.client.scope.fix(Some(Scope::All)),
-        [word] if is_word(word, "node") => call.client.scope.fix(Some(Scope::Led)),
+        [arg] if is_word(arg, "auto") => call.client.scope.set_explicit(None),
+        [arg] if is_word(arg, "cluster") => call.client.scope.set_explicit(Some(Scope::All)),
+        [arg] if is_word(arg, "node") => call.client.scope.set_explicit(Some(Scope::Led)),
         _ => return Err(Failure::text("ERR expected auto, cluster or node")),
     }
     call.reply.ok();

@@ -22,8 +22,8 @@ fn top_level() -> impl Iterator<Item = &'static Command> + Clone {
 
 fn subcommands(container: &str) -> impl Iterator<Item = &'static Command> {
     let prefix = format!("{container}|");
-    let is_shown = |command: &&Command| !command.has(Flag::Internal);
-    ALL.iter().filter(is_shown).filter(move |command| command.name.starts_with(&prefix))
+    let is_public = |command: &&Command| !command.has(Flag::Internal);
+    ALL.iter().filter(is_public).filter(move |command| command.name.starts_with(&prefix))
 }
 
 /// Maximum length of a pattern for command or setting names. All names are matched without
@@ -46,9 +46,9 @@ fn check_count(names: &[&[u8]]) -> Result {
 }
 
 /// Looks up a command by its name, which may be `container|subcommand`.
-fn named(name: &[u8]) -> Option<&'static Command> {
-    let is_it = |command: &&Command| command.name.as_bytes().eq_ignore_ascii_case(name);
-    ALL.iter().filter(|command| !command.has(Flag::Internal)).find(is_it)
+fn find_by_name(name: &[u8]) -> Option<&'static Command> {
+    let has_name = |command: &&Command| command.name.as_bytes().eq_ignore_ascii_case(name);
+    ALL.iter().filter(|command| !command.has(Flag::Internal)).find(has_name)
 }
 
 /// `COMMAND` without a subcommand.
@@ -83,7 +83,7 @@ pub(crate) fn command_info(call: &mut SessionCall<'_, '_>) -> Result {
     }
     call.reply.array(names.len());
     for name in names {
-        match named(name) {
+        match find_by_name(name) {
             Some(command) => write_info(&mut call.reply, command),
             None => call.reply.null(),
         }
@@ -172,30 +172,30 @@ fn write_series(reply: &mut Reply<'_>, command: &Command, series: &KeySeries) {
     let name = |reply: &mut Reply<'_>, name: &str| reply.bulk(name.as_bytes());
     reply.map(3);
     name(reply, "flags");
-    let varies = command.uses.by_words.is_some().then_some(&"variable_flags");
-    let flags = series.key_use.flags.iter().chain(varies);
+    let variable_flag = command.uses.by_args.is_some().then_some(&"variable_flags");
+    let flags = series.key_use.flags.iter().chain(variable_flag);
     reply.set(flags.clone().count());
     flags.for_each(|flag| reply.simple(flag));
     let is_counted = command.keys.last == Keys::COUNTED;
-    let (begin, find, step) = (count(series.first), command.keys.step, "keystep");
-    let index = if is_counted { begin - 1 } else { begin };
+    let (first_key, find, step) = (count(series.first), command.keys.step, "keystep");
+    let index = if is_counted { first_key - 1 } else { first_key };
     let last = i64::try_from(series.last).unwrap_or(0);
-    let (kind, places) = if is_counted {
+    let (kind, fields) = if is_counted {
         ("keynum", [("keynumidx", 0), ("firstkey", 1), (step, count(find))])
     } else {
         ("range", [("lastkey", last), (step, count(find)), ("limit", 0)])
     };
-    for (part, kind, places) in
-        [("begin_search", "index", &[("index", index)][..]), ("find_keys", kind, &places)]
+    for (part, kind, fields) in
+        [("begin_search", "index", &[("index", index)][..]), ("find_keys", kind, &fields)]
     {
         name(reply, part);
         reply.map(2);
         name(reply, "type");
         name(reply, kind);
         name(reply, "spec");
-        reply.map(places.len());
-        for (place, number) in places {
-            name(reply, place);
+        reply.map(fields.len());
+        for (field, number) in fields {
+            name(reply, field);
             reply.integer(*number);
         }
     }
@@ -208,7 +208,7 @@ pub(crate) fn command_docs(call: &mut SessionCall<'_, '_>) -> Result {
     let commands: Vec<&Command> = if names.is_empty() {
         top_level().collect()
     } else {
-        names.iter().filter_map(|name| named(name)).collect()
+        names.iter().filter_map(|name| find_by_name(name)).collect()
     };
     call.reply.map(commands.len());
     for command in commands {
@@ -240,12 +240,12 @@ fn write_docs(reply: &mut Reply<'_>, command: &Command) {
 pub(crate) fn command_list(call: &mut SessionCall<'_, '_>) -> Result {
     let filter = match call.arguments[2..] {
         [] => None,
-        [word, kind, value] if is_word(word, "FILTERBY") => {
+        [arg, kind, value] if is_word(arg, "FILTERBY") => {
             Some((kind, checked_pattern(value)?.to_ascii_lowercase()))
         }
         _ => return Err(Failure::Syntax),
     };
-    let is_wanted = |command: &&'static Command| -> Result<bool> {
+    let is_selected = |command: &&'static Command| -> Result<bool> {
         let Some((kind, value)) = &filter else { return Ok(true) };
         match kind {
             _ if is_word(kind, "MODULE") => Ok(false),
@@ -259,7 +259,7 @@ pub(crate) fn command_list(call: &mut SessionCall<'_, '_>) -> Result {
     };
     let mut names = Vec::new();
     for command in top_level() {
-        if is_wanted(&command)? {
+        if is_selected(&command)? {
             names.push(command.name);
         }
     }
@@ -324,16 +324,18 @@ pub(crate) fn container(call: &mut SessionCall<'_, '_>) -> Result {
     let command =
         command_of(call.arguments[0], || None).expect("a container was found by its name");
     let name = command.name.to_ascii_uppercase();
-    let asked = call.arguments[1];
-    if !is_word(asked, "HELP") {
-        let asked = text(&asked[..asked.len().min(128)]);
-        return Err(Failure::text(format!("ERR unknown subcommand '{asked}'. Try {name} HELP.")));
+    let requested = call.arguments[1];
+    if !is_word(requested, "HELP") {
+        let requested = text(&requested[..requested.len().min(128)]);
+        return Err(Failure::text(format!(
+            "ERR unknown subcommand '{requested}'. Try {name} HELP."
+        )));
     }
     let mut lines =
         vec![format!("{name} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:")];
     for subcommand in subcommands(command.name) {
-        let (_, own) = subcommand.name.split_once('|').unwrap_or_default();
-        lines.push(own.to_ascii_uppercase());
+        let (_, short_name) = subcommand.name.split_once('|').unwrap_or_default();
+        lines.push(short_name.to_ascii_uppercase());
         lines.push(format!("    {}", subcommand.summary));
     }
     lines.push("HELP".to_owned());

@@ -66,7 +66,7 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("client|setname", Session(session::set_client_name)),
     ("client|tracking", task(pubsub::tracking)),
     ("client|trackinginfo", Session(pubsub::tracking_info)),
-    ("client|unblock", Session(session::zero)),
+    ("client|unblock", Session(session::client_unblock)),
     ("client|unpause", task(pausing::unpause)),
     ("clusterscan", background(scan::list)),
     ("cluster|countkeysinslot", background(cluster::count_keys_in_slot)),
@@ -101,7 +101,7 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("eval_ro", task(scripts::eval_in_steps)),
     ("flushall", task(scan::flush)),
     ("flushdb", task(scan::flush)),
-    ("function|flush", Session(session::done)),
+    ("function|flush", Session(session::reply_ok)),
     ("function|list", Session(session::empty_list)),
     ("gridkv|bigkeys", task(key_reports::big)),
     ("gridkv|consistency", Session(cluster::consistency)),
@@ -139,7 +139,7 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("save", task(persistence::save)),
     ("scan", task(scan::list)),
     ("script|exists", Session(scripts::exist)),
-    ("script|flush", Session(scripts::forget)),
+    ("script|flush", Session(scripts::flush)),
     ("script|load", Session(scripts::load)),
     ("select", Session(session::select)),
     ("shutdown", task(node::shutdown)),
@@ -156,12 +156,14 @@ const BY_NAME: &[(&str, Handler)] = &[
 
 /// Returns the handlers, indexed like the command table.
 pub(crate) fn by_table_index() -> Vec<Option<Handler>> {
-    let find = |name| BY_NAME.iter().find(|(its, _)| *its == name).map(|(_, handler)| *handler);
-    let of = |command: &Command| match command.run {
+    let find = |name| {
+        BY_NAME.iter().find(|(entry_name, _)| *entry_name == name).map(|(_, handler)| *handler)
+    };
+    let handler_for = |command: &Command| match command.run {
         Run::Container => Some(Session(docs::container)),
         _ => find(command.name),
     };
-    table::all().iter().map(of).collect()
+    table::all().iter().map(handler_for).collect()
 }
 
 #[cfg(test)]
@@ -171,12 +173,12 @@ mod tests {
     #[test]
     fn handlers_match_the_table() {
         for (command, handler) in table::all().iter().zip(by_table_index()) {
-            let is_right = match command.run {
+            let is_expected = match command.run {
                 Run::Container | Run::Session => matches!(handler, Some(Session(_))),
                 Run::Task | Run::MultiKey(_) => matches!(handler, Some(Handler::Task(..))),
                 _ => handler.is_none(),
             };
-            assert!(is_right, "{command:?}");
+            assert!(is_expected, "{command:?}");
         }
         assert!(BY_NAME.iter().all(|(name, _)| table::all().iter().any(|it| it.name == *name)));
     }

@@ -24,18 +24,18 @@ pub(super) fn info(call: TaskCall) -> Task {
         let totals = Totals::collect(&call.handle).await?;
         let settings = |runtime: &mut ServerCore| redis_settings(&runtime.state.settings, None);
         let settings = call.handle.on_core(call.core, settings).await?;
-        let wanted: Vec<String> =
+        let requested: Vec<String> =
             call.arguments[1..].iter().map(|it| text(it).to_ascii_lowercase()).collect();
-        let is_wanted = |name: &str| {
+        let is_requested = |name: &str| {
             let is_default = !ON_REQUEST.contains(&name);
-            (wanted.is_empty() && is_default)
-                || wanted.iter().any(|it| match it.as_str() {
+            (requested.is_empty() && is_default)
+                || requested.iter().any(|it| match it.as_str() {
                     "all" | "everything" => true,
                     "default" => is_default,
                     it => it == name,
                 })
         };
-        let request_stats = match ON_REQUEST.iter().any(|name| is_wanted(name)) {
+        let request_stats = match ON_REQUEST.iter().any(|name| is_requested(name)) {
             true => request_stats(&call.handle).await?,
             false => RequestStats::default(),
         };
@@ -44,7 +44,7 @@ pub(super) fn info(call: TaskCall) -> Task {
         let metrics = InfoData { totals, settings, request_stats, is_loading };
         let mut report = String::new();
         for (name, write) in SECTIONS {
-            if is_wanted(name) {
+            if is_requested(name) {
                 if !report.is_empty() {
                     report.push_str("\r\n");
                 }
@@ -73,7 +73,7 @@ struct InfoData {
 impl InfoData {
     /// Returns the value of a setting by its Redis name.
     fn setting(&self, name: &str) -> &str {
-        let found = self.settings.iter().find(|(known, _)| *known == name);
+        let found = self.settings.iter().find(|(setting_name, _)| *setting_name == name);
         found.map_or("", |(_, value)| value.as_str())
     }
 }
@@ -145,13 +145,13 @@ fn info_memory(report: &mut String, _: &TaskCall, metrics: &InfoData) {
     let totals = &metrics.totals;
     let used = totals.used_bytes();
     line(report, "used_memory", used);
-    line(report, "used_memory_human", human(used));
+    line(report, "used_memory_human", human_bytes(used));
     line(report, "used_memory_rss", resident_bytes());
-    line(report, "used_memory_rss_human", human(resident_bytes()));
+    line(report, "used_memory_rss_human", human_bytes(resident_bytes()));
     // The kernel tracks the peak for the whole process.
     let peak = peak_resident_bytes().max(used);
     line(report, "used_memory_peak", peak);
-    line(report, "used_memory_peak_human", human(peak));
+    line(report, "used_memory_peak_human", human_bytes(peak));
     line(report, "used_memory_startup", totals.startup_bytes);
     line(report, "used_memory_dataset", totals.all.store.memory_bytes);
     line(report, "used_memory_fragmentation", totals.all.store.fragmentation_bytes);
@@ -161,7 +161,7 @@ fn info_memory(report: &mut String, _: &TaskCall, metrics: &InfoData) {
     line(report, "gridkv_unread_bytes", totals.all.unread_bytes);
     let total = total_memory_bytes();
     line(report, "total_system_memory", total);
-    line(report, "total_system_memory_human", human(total));
+    line(report, "total_system_memory_human", human_bytes(total));
     #[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
     let ratio = resident_bytes() as f64 / used.max(1) as f64;
     line(report, "mem_fragmentation_ratio", format!("{ratio:.2}"));
@@ -169,7 +169,7 @@ fn info_memory(report: &mut String, _: &TaskCall, metrics: &InfoData) {
     line(report, "maxmemory_policy", metrics.setting("maxmemory-policy"));
 }
 
-fn human(bytes: u64) -> String {
+fn human_bytes(bytes: u64) -> String {
     bytesize::ByteSize::b(bytes).display().iec().to_string().replace(' ', "")
 }
 
@@ -184,12 +184,12 @@ fn info_persistence(report: &mut String, call: &TaskCall, metrics: &InfoData) {
     };
     let changes = log.record_count.saturating_sub(snapshots.record_count);
     line(report, "rdb_changes_since_last_save", changes);
-    line(report, "rdb_bgsave_in_progress", u8::from(snapshots.begun_at.is_some()));
+    line(report, "rdb_bgsave_in_progress", u8::from(snapshots.started_at.is_some()));
     line(report, "rdb_last_save_time", snapshots.saved_at.as_millis() / 1_000);
     line(report, "rdb_last_bgsave_status", if snapshots.succeeded { "ok" } else { "err" });
     line(report, "rdb_last_bgsave_time_sec", seconds(snapshots.took));
-    let since_begun = snapshots.begun_at.map(|begun_at| begun_at.elapsed());
-    line(report, "rdb_current_bgsave_time_sec", seconds(since_begun));
+    let current_duration = snapshots.started_at.map(|started_at| started_at.elapsed());
+    line(report, "rdb_current_bgsave_time_sec", seconds(current_duration));
     line(report, "rdb_saves", snapshots.count);
     line(report, "aof_enabled", u8::from(metrics.totals.all.log.is_some()));
     line(report, "aof_rewrite_in_progress", 0);

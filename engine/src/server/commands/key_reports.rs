@@ -39,43 +39,43 @@ pub(crate) async fn big_keys(
     count: usize,
 ) -> Result<Vec<(Vec<u8>, usize)>, Error> {
     let large = |runtime: &mut ServerCore| runtime.state.hot_keys.large().to_vec();
-    let seen = handle.on_all_cores(large).await?;
+    let per_core = handle.on_all_cores(large).await?;
     let mut by_key: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
-    for (key, bytes) in seen.into_iter().flatten() {
-        let most = by_key.entry(key).or_default();
-        *most = bytes.max(*most);
+    for (key, bytes) in per_core.into_iter().flatten() {
+        let largest = by_key.entry(key).or_default();
+        *largest = bytes.max(*largest);
     }
-    let wanted: Vec<Vec<u8>> = by_key.keys().cloned().collect();
+    let candidates: Vec<Vec<u8>> = by_key.keys().cloned().collect();
     let measure = move |runtime: &mut ServerCore| {
-        let mut found = Vec::new();
-        for bytes in &wanted {
+        let mut sizes = Vec::new();
+        for bytes in &candidates {
             let key = Key::new(runtime.state.core.shards.token_key(), bytes);
             if runtime.state.core.shards.owns(key.token) {
-                found.push((
+                sizes.push((
                     bytes.clone(),
                     runtime.state.core.shards.of(key.token).record_bytes(key),
                 ));
             }
         }
-        found
+        sizes
     };
     let is_replicated = handle.is_replicated();
-    let mut gone = Vec::new();
+    let mut deleted = Vec::new();
     for (key, bytes) in handle.on_all_cores(measure).await?.into_iter().flatten() {
         match bytes {
             Some(bytes) => drop(by_key.insert(key, usize::try_from(bytes).unwrap_or(usize::MAX))),
             None if is_replicated => {}
             None => {
                 by_key.remove(&key);
-                gone.push(key);
+                deleted.push(key);
             }
         }
     }
-    if !gone.is_empty() {
-        let forget = move |runtime: &mut ServerCore| {
-            runtime.state.hot_keys.forget_large(|key| gone.iter().any(|it| it == key));
+    if !deleted.is_empty() {
+        let remove_deleted = move |runtime: &mut ServerCore| {
+            runtime.state.hot_keys.remove_large(|key| deleted.iter().any(|it| it == key));
         };
-        handle.on_all_cores(forget).await?;
+        handle.on_all_cores(remove_deleted).await?;
     }
     let mut all: Vec<_> = by_key.into_iter().collect();
     all.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
@@ -86,7 +86,7 @@ pub(crate) async fn big_keys(
 fn count_of(call: &TaskCall) -> Result<usize, Failure> {
     match &call.arguments[2..] {
         [] => Ok(COUNT),
-        [word, count] if is_word(word, "COUNT") => {
+        [arg, count] if is_word(arg, "COUNT") => {
             usize::try_from(integer(count)?).map_err(|_| Failure::NotAnInteger)
         }
         _ => Err(Failure::Syntax),

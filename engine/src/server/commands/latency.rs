@@ -42,15 +42,16 @@ pub(crate) fn number(value: impl TryInto<i64>) -> i64 {
 pub(crate) fn histogram(call: TaskCall) -> Task {
     Box::pin(async move {
         let request_stats = request_stats(&call.handle).await?;
-        let wanted: Vec<String> =
+        let requested: Vec<String> =
             call.arguments[2..].iter().map(|it| text(it).to_ascii_lowercase()).collect();
         // The name of a container selects all its subcommands.
-        let is_meant = |name: &str| {
-            let outer = name.split('|').next();
-            wanted.is_empty() || wanted.iter().any(|it| it == name || Some(it.as_str()) == outer)
+        let is_requested = |name: &str| {
+            let container = name.split('|').next();
+            requested.is_empty()
+                || requested.iter().any(|it| it == name || Some(it.as_str()) == container)
         };
         let commands: Vec<_> =
-            request_stats.commands().filter(|(it, _)| is_meant(it.name)).collect();
+            request_stats.commands().filter(|(it, _)| is_requested(it.name)).collect();
         call.reply(|reply| {
             reply.map(commands.len());
             for (command, times) in &commands {
@@ -130,17 +131,17 @@ pub(crate) fn history(call: TaskCall) -> Task {
 pub(crate) fn reset(call: TaskCall) -> Task {
     Box::pin(async move {
         let events: Vec<String> = call.arguments[2..].iter().map(|it| text(it)).collect();
-        let forget = move |runtime: &mut ServerCore| {
+        let clear_spikes = move |runtime: &mut ServerCore| {
             runtime
                 .state
                 .timings
-                .forget_spikes(|it| events.is_empty() || events.iter().any(|e| e == it))
+                .remove_spikes(|it| events.is_empty() || events.iter().any(|e| e == it))
         };
-        let mut forgotten: Vec<_> =
-            call.handle.on_all_cores(forget).await?.into_iter().flatten().collect();
-        forgotten.sort_unstable();
-        forgotten.dedup();
-        call.reply(|reply| reply.integer(len_integer(forgotten.len())));
+        let mut cleared: Vec<_> =
+            call.handle.on_all_cores(clear_spikes).await?.into_iter().flatten().collect();
+        cleared.sort_unstable();
+        cleared.dedup();
+        call.reply(|reply| reply.integer(len_integer(cleared.len())));
         Ok(())
     })
 }
@@ -190,10 +191,10 @@ fn unknown_kind() -> Failure {
     Failure::text("ERR type should be one of the following: slow, large-request, large-reply")
 }
 
-fn kind_of(word: &[u8]) -> Result<LogKind, Failure> {
+fn kind_of(arg: &[u8]) -> Result<LogKind, Failure> {
     LogKind::ALL
         .into_iter()
-        .find(|kind| word.eq_ignore_ascii_case(kind.name().as_bytes()))
+        .find(|kind| arg.eq_ignore_ascii_case(kind.name().as_bytes()))
         .ok_or_else(unknown_kind)
 }
 
@@ -222,11 +223,11 @@ pub(crate) fn commandlog_get(call: TaskCall) -> Task {
     })
 }
 
-fn entry_count(word: &[u8]) -> Result<usize, Failure> {
-    let wrong = || Failure::text("ERR count should be greater than or equal to -1");
-    match integer(word).map_err(|_| wrong())? {
+fn entry_count(arg: &[u8]) -> Result<usize, Failure> {
+    let invalid_count = || Failure::text("ERR count should be greater than or equal to -1");
+    match integer(arg).map_err(|_| invalid_count())? {
         -1 => Ok(usize::MAX),
-        count => usize::try_from(count).map_err(|_| wrong()),
+        count => usize::try_from(count).map_err(|_| invalid_count()),
     }
 }
 
@@ -257,7 +258,7 @@ async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result<(
 /// `SLOWLOG LEN`, `COMMANDLOG LEN type`
 pub(crate) fn log_len(call: TaskCall) -> Task {
     Box::pin(async move {
-        let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |word| kind_of(word))?;
+        let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| kind_of(arg))?;
         let lens = call
             .handle
             .on_all_cores(move |runtime: &mut ServerCore| runtime.state.slowlog.len(kind))
@@ -270,7 +271,7 @@ pub(crate) fn log_len(call: TaskCall) -> Task {
 /// `SLOWLOG RESET`, `COMMANDLOG RESET type`
 pub(crate) fn log_reset(call: TaskCall) -> Task {
     Box::pin(async move {
-        let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |word| kind_of(word))?;
+        let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| kind_of(arg))?;
         call.handle
             .on_all_cores(move |runtime: &mut ServerCore| runtime.state.slowlog.clear(kind))
             .await?;

@@ -99,13 +99,13 @@ impl TaskCall {
 }
 
 /// Parses a consistency level: a name or a number of replicas.
-pub(crate) fn parse_level(word: &[u8]) -> Result<Level, Failure> {
-    let count = || text(word).parse::<u8>().ok().filter(|count| (1..=16).contains(count));
-    Ok(match word {
-        _ if is_word(word, "one") => Level::One,
-        _ if is_word(word, "quorum") => Level::Quorum,
-        _ if is_word(word, "all") => Level::All,
-        _ if is_word(word, "linearizable") => Level::Linearizable,
+pub(crate) fn parse_level(arg: &[u8]) -> Result<Level, Failure> {
+    let count = || text(arg).parse::<u8>().ok().filter(|count| (1..=16).contains(count));
+    Ok(match arg {
+        _ if is_word(arg, "one") => Level::One,
+        _ if is_word(arg, "quorum") => Level::Quorum,
+        _ if is_word(arg, "all") => Level::All,
+        _ if is_word(arg, "linearizable") => Level::Linearizable,
         _ => Level::Count(count().ok_or_else(|| {
             Failure::text("ERR expected one, quorum, all, linearizable or a number of replicas")
         })?),

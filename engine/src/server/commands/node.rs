@@ -84,11 +84,14 @@ const LEVELS: [(&str, &str); 5] = [
 
 /// Returns the Redis name of a filter's level. Any other filter is returned unchanged.
 fn level_of(filter: &str) -> &str {
-    LEVELS.iter().find(|(_, ours)| *ours == filter).map_or(filter, |(theirs, _)| theirs)
+    LEVELS
+        .iter()
+        .find(|(_, gridkv_level)| *gridkv_level == filter)
+        .map_or(filter, |(redis_level, _)| redis_level)
 }
 
 /// Converts a Redis setting to the name and value text of a GridKV option.
-fn own_setting(name: &str, value: &str) -> Option<(&'static str, String)> {
+fn to_gridkv_setting(name: &str, value: &str) -> Option<(&'static str, String)> {
     Some(match name {
         "appendfsync" => {
             let own = match value {
@@ -116,7 +119,9 @@ fn own_setting(name: &str, value: &str) -> Option<(&'static str, String)> {
         }
         "commandlog-reply-larger-than" => ("large_reply", bytes_or_off(value)),
         "commandlog-request-larger-than" => ("large_request", bytes_or_off(value)),
-        "loglevel" => ("log", LEVELS.iter().find(|(theirs, _)| *theirs == value)?.1.to_owned()),
+        "loglevel" => {
+            ("log", LEVELS.iter().find(|(redis_level, _)| *redis_level == value)?.1.to_owned())
+        }
         "latency-monitor-threshold" if value == "0" => ("latency_threshold", "off".to_owned()),
         "latency-monitor-threshold" => ("latency_threshold", format!("{value}ms")),
         "trace-sample" => ("trace_sample", value.to_owned()),
@@ -153,7 +158,7 @@ pub(super) fn config_set(call: TaskCall) -> Task {
         let (mut names, mut changes) = (Vec::new(), NewValues::new());
         for pair in call.arguments[2..].chunks_exact(2) {
             let (name, value) = (text(&pair[0]).to_ascii_lowercase(), text(&pair[1]));
-            let Some(change) = own_setting(&name, &value) else {
+            let Some(change) = to_gridkv_setting(&name, &value) else {
                 let known = redis_settings(&call.handle.node().config, None);
                 let text = if known.iter().any(|(known, _)| *known == name) {
                     format!(
@@ -170,10 +175,10 @@ pub(super) fn config_set(call: TaskCall) -> Task {
         match call.handle.change(changes.clone()).await {
             Ok(()) => {}
             Err(ChangeError::Failed(error)) => return Err(error.into()),
-            Err(ChangeError::Refused(at, why)) => {
+            Err(ChangeError::Refused(at, reason)) => {
                 let name = &names[at];
                 return Err(Failure::text(format!(
-                    "ERR CONFIG SET failed (possibly related to argument '{name}') - {why}"
+                    "ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}"
                 )));
             }
         }
@@ -187,9 +192,9 @@ pub(super) fn config_set(call: TaskCall) -> Task {
 pub(super) fn config_rewrite(call: TaskCall) -> Task {
     Box::pin(async move {
         let node = call.handle.node();
-        let none = || Failure::text("ERR The server is running without a config file");
-        let written = node.server().changed.write(node.config.file.as_ref().ok_or_else(none)?);
-        written.map_err(|why| Failure::text(format!("ERR Rewriting config file: {why}")))?;
+        let no_file = || Failure::text("ERR The server is running without a config file");
+        let written = node.server().changed.write(node.config.file.as_ref().ok_or_else(no_file)?);
+        written.map_err(|reason| Failure::text(format!("ERR Rewriting config file: {reason}")))?;
         call.reply_ok();
         Ok(())
     })
@@ -207,15 +212,15 @@ pub(super) fn config_reset_stat(call: TaskCall) -> Task {
 /// `CLIENT LIST [TYPE type] [ID id ...]`
 pub(super) fn client_list(call: TaskCall) -> Task {
     Box::pin(async move {
-        let (mut ids, mut wanted): (Option<Vec<i64>>, _) = (None, None);
+        let (mut ids, mut expected): (Option<Vec<i64>>, _) = (None, None);
         match call.arguments[2..].split_first() {
             None => {}
-            Some((word, rest)) if is_word(word, "ID") && !rest.is_empty() => {
+            Some((arg, rest)) if is_word(arg, "ID") && !rest.is_empty() => {
                 let parsed: Result<Vec<i64>, _> = rest.iter().map(|id| integer(id)).collect();
                 ids = Some(parsed.map_err(|_| Failure::text("ERR Invalid client ID"))?);
             }
-            Some((word, [kind])) if is_word(word, "TYPE") => {
-                wanted = Some(parse_client_type(kind)?);
+            Some((arg, [kind])) if is_word(arg, "TYPE") => {
+                expected = Some(parse_client_type(kind)?);
             }
             Some(_) => return Err(Failure::Syntax),
         }
@@ -232,27 +237,27 @@ pub(super) fn client_list(call: TaskCall) -> Task {
             let sessions = runtime
                 .server
                 .sessions()
-                .filter(|it| wanted.is_none_or(|wanted| wanted == type_of(&it.client)));
+                .filter(|it| expected.is_none_or(|expected| expected == type_of(&it.client)));
             sessions.map(describe).collect::<Vec<_>>()
         };
         let mut lines: Vec<_> =
             call.handle.on_all_cores(list).await?.into_iter().flatten().collect();
         lines.sort_unstable();
-        let is_wanted = |id: u64| {
+        let is_listed = |id: u64| {
             ids.as_ref().is_none_or(|ids| i64::try_from(id).is_ok_and(|id| ids.contains(&id)))
         };
         let report: String =
-            lines.into_iter().filter(|(id, _)| is_wanted(*id)).map(|(_, line)| line).collect();
+            lines.into_iter().filter(|(id, _)| is_listed(*id)).map(|(_, line)| line).collect();
         call.reply(|reply| reply.verbatim(*b"txt", report.as_bytes()));
         Ok(())
     })
 }
 
 /// Parses a Redis client type. Only `normal` and `pubsub` clients exist here.
-fn parse_client_type(word: &[u8]) -> Result<&'static str, Failure> {
+fn parse_client_type(arg: &[u8]) -> Result<&'static str, Failure> {
     let known =
-        ["normal", "pubsub", "master", "replica", "slave"].into_iter().find(|it| is_word(word, it));
-    known.ok_or_else(|| Failure::text(format!("ERR Unknown client type '{}'", text(word))))
+        ["normal", "pubsub", "master", "replica", "slave"].into_iter().find(|it| is_word(arg, it));
+    known.ok_or_else(|| Failure::text(format!("ERR Unknown client type '{}'", text(arg))))
 }
 
 const fn type_of(client: &Client) -> &'static str {
@@ -269,36 +274,36 @@ struct KillFilter {
     client_type: Option<&'static str>,
     user: Option<String>,
     // The client that is exempt because of `SKIPME`.
-    spared: Option<u64>,
+    skipped_client: Option<u64>,
 }
 
 fn parse_kill(call: &TaskCall) -> Result<KillFilter, Failure> {
-    let mut filter = KillFilter { spared: Some(call.client_id), ..KillFilter::default() };
+    let mut filter = KillFilter { skipped_client: Some(call.client_id), ..KillFilter::default() };
     for pair in call.arguments[2..].chunks(2) {
-        let [word, value] = pair else { return Err(Failure::Syntax) };
-        match word {
-            _ if is_word(word, "ID") => {
+        let [arg, value] = pair else { return Err(Failure::Syntax) };
+        match arg {
+            _ if is_word(arg, "ID") => {
                 let id = integer(value).ok().and_then(|id| u64::try_from(id).ok());
                 let text = "ERR client-id should be greater than 0";
                 filter.id = Some(id.filter(|id| *id > 0).ok_or_else(|| Failure::text(text))?);
             }
-            _ if is_word(word, "ADDR") => filter.address = Some(value.clone()),
-            _ if is_word(word, "LADDR") => filter.local_address = Some(value.clone()),
-            _ if is_word(word, "TYPE") => filter.client_type = Some(parse_client_type(value)?),
-            _ if is_word(word, "USER") => {
+            _ if is_word(arg, "ADDR") => filter.address = Some(value.clone()),
+            _ if is_word(arg, "LADDR") => filter.local_address = Some(value.clone()),
+            _ if is_word(arg, "TYPE") => filter.client_type = Some(parse_client_type(value)?),
+            _ if is_word(arg, "USER") => {
                 let name = text(value).to_string();
                 if call.handle.node().server().users.get(&name).is_none() {
                     return Err(Failure::text(format!("ERR No such user '{name}'")));
                 }
                 filter.user = Some(name);
             }
-            _ if is_word(word, "MAXAGE") => {
+            _ if is_word(arg, "MAXAGE") => {
                 let age = u64::try_from(integer(value)?).map_err(|_| Failure::Syntax)?;
                 filter.age_min = Some(Duration::from_secs(age));
             }
-            _ if is_word(word, "SKIPME") => match value {
-                _ if is_word(value, "yes") => filter.spared = Some(call.client_id),
-                _ if is_word(value, "no") => filter.spared = None,
+            _ if is_word(arg, "SKIPME") => match value {
+                _ if is_word(value, "yes") => filter.skipped_client = Some(call.client_id),
+                _ if is_word(value, "no") => filter.skipped_client = None,
                 _ => return Err(Failure::Syntax),
             },
             _ => return Err(Failure::Syntax),
@@ -334,42 +339,43 @@ pub(super) fn client_kill(call: TaskCall) -> Task {
 /// reply.
 fn kill_on_core(runtime: &mut ServerCore, filter: &KillFilter, own: u64) -> usize {
     let now = runtime.state.now;
-    let is_address = |wanted: &Option<Vec<u8>>, address: Option<&ClientAddress>| {
-        wanted.as_ref().is_none_or(|wanted| {
-            address.is_some_and(|address| address.in_redis().as_bytes() == wanted.as_slice())
+    let address_matches = |expected: &Option<Vec<u8>>, address: Option<&ClientAddress>| {
+        expected.as_ref().is_none_or(|expected| {
+            address
+                .is_some_and(|address| address.to_redis_format().as_bytes() == expected.as_slice())
         })
     };
-    let is_meant = |session: &&crate::server::session::Session| {
+    let is_selected = |session: &&crate::server::session::Session| {
         let client = &session.client;
-        filter.client_type.is_none_or(|wanted| wanted == type_of(client))
+        filter.client_type.is_none_or(|expected| expected == type_of(client))
             && filter.user.as_ref().is_none_or(|name| *name == client.user.name)
-            && filter.spared != Some(client.id)
+            && filter.skipped_client != Some(client.id)
             && filter.id.is_none_or(|id| id == client.id)
-            && is_address(&filter.address, Some(&client.address))
-            && is_address(&filter.local_address, client.local_address.as_ref())
+            && address_matches(&filter.address, Some(&client.address))
+            && address_matches(&filter.local_address, client.local_address.as_ref())
             && filter
                 .age_min
                 .is_none_or(|age| now.saturating_duration_since(client.connected_at) >= age)
     };
-    let meant: Vec<u64> =
-        runtime.server.sessions().filter(is_meant).map(|session| session.client.id).collect();
+    let selected: Vec<u64> =
+        runtime.server.sessions().filter(is_selected).map(|session| session.client.id).collect();
     let kill =
         |id: &u64| if *id == own { runtime.server.finish(*id) } else { runtime.server.kill(*id) };
-    meant.into_iter().filter(kill).count()
+    selected.into_iter().filter(kill).count()
 }
 
 /// `SHUTDOWN [NOSAVE | SAVE] [NOW] [FORCE]`: requests a graceful shutdown, like SIGTERM.
 pub(super) fn shutdown(call: TaskCall) -> Task {
     Box::pin(async move {
-        let is_there = |name: &str| call.arguments[1..].iter().any(|word| is_word(word, name));
-        if is_there("SAVE") && is_there("NOSAVE") {
+        let has_flag = |name: &str| call.arguments[1..].iter().any(|arg| is_word(arg, name));
+        if has_flag("SAVE") && has_flag("NOSAVE") {
             return Err(Failure::Syntax);
         }
-        for word in &call.arguments[1..] {
-            if is_word(word, "ABORT") {
+        for arg in &call.arguments[1..] {
+            if is_word(arg, "ABORT") {
                 return Err(Failure::text("ERR No shutdown in progress."));
             }
-            if !["NOSAVE", "SAVE", "NOW", "FORCE"].iter().any(|known| is_word(word, known)) {
+            if !["NOSAVE", "SAVE", "NOW", "FORCE"].iter().any(|known| is_word(arg, known)) {
                 return Err(Failure::Syntax);
             }
         }
@@ -423,7 +429,7 @@ mod tests {
         let readable = redis_settings(&Config::default(), None);
         for name in ["maxmemory", "maxmemory-policy", "maxclients", "timeout", "requirepass"] {
             assert!(readable.iter().any(|(known, _)| *known == name), "{name}");
-            assert!(own_setting(name, "0").is_some(), "{name}");
+            assert!(to_gridkv_setting(name, "0").is_some(), "{name}");
         }
     }
 }

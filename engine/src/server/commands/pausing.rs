@@ -13,13 +13,13 @@ use crate::server::state::Paused;
 impl Paused {
     /// Returns true if the pause delays this command. Connection commands are never delayed, so
     /// that a client can end the pause.
-    pub(crate) fn holds_up(self, command: &Command) -> bool {
+    pub(crate) fn delays(self, command: &Command) -> bool {
         let writes = command.has(Flag::Write) || matches!(command.run, Run::Exec);
         (self.all || writes) && command.group != "connection"
     }
 
     /// Combines two pauses, keeping the later end and the stricter mode.
-    fn and(self, other: Option<Self>) -> Self {
+    fn merged_with(self, other: Option<Self>) -> Self {
         other.map_or(self, |it| Self { until: it.until.max(self.until), all: it.all || self.all })
     }
 }
@@ -33,13 +33,13 @@ pub(crate) fn pause(call: TaskCall) -> Task {
         let until = Instant::now().checked_add(time).ok_or_else(|| Failure::text(text))?;
         let all = match call.arguments.get(3) {
             None => true,
-            Some(word) if is_word(word, "ALL") => true,
-            Some(word) if is_word(word, "WRITE") && call.arguments.len() == 4 => false,
+            Some(arg) if is_word(arg, "ALL") => true,
+            Some(arg) if is_word(arg, "WRITE") && call.arguments.len() == 4 => false,
             Some(_) => return Err(Failure::Syntax),
         };
-        let wanted = Paused { until, all };
+        let requested = Paused { until, all };
         let apply = move |runtime: &mut ServerCore| {
-            runtime.state.paused = Some(wanted.and(runtime.state.paused));
+            runtime.state.paused = Some(requested.merged_with(runtime.state.paused));
         };
         call.handle.on_all_cores(apply).await?;
         call.reply_ok();

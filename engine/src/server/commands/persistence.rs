@@ -24,7 +24,7 @@ pub(super) fn background_save(call: TaskCall) -> Task {
         match &call.arguments[1..] {
             [] => {}
             // `SCHEDULE` has no effect, because a snapshot never waits for another kind of job.
-            [word] if is_word(word, "SCHEDULE") => {}
+            [arg] if is_word(arg, "SCHEDULE") => {}
             _ => return Err(Failure::Syntax),
         }
         // The result is available through LASTSAVE and INFO.

@@ -107,26 +107,26 @@ pub(super) fn tracking(call: TaskCall) -> Task {
 
 /// Parses `CLIENT TRACKING`. Returns the options, or `None` for `OFF`, and the client ID of
 /// `REDIRECT`.
-fn parse_tracking(words: &[Vec<u8>]) -> Result<(Option<Options>, Option<i64>)> {
+fn parse_tracking(args: &[Vec<u8>]) -> Result<(Option<Options>, Option<i64>)> {
     let (mut redirect, mut prefixes, mut flags) = (None, Vec::new(), [false; 4]);
-    let mut rest = words[1..].iter();
-    while let Some(word) = rest.next() {
+    let mut rest = args[1..].iter();
+    while let Some(arg) = rest.next() {
         if let Some(at) =
-            ["BCAST", "OPTIN", "OPTOUT", "NOLOOP"].iter().position(|it| is_word(word, it))
+            ["BCAST", "OPTIN", "OPTOUT", "NOLOOP"].iter().position(|it| is_word(arg, it))
         {
             flags[at] = true;
-        } else if is_word(word, "PREFIX") {
+        } else if is_word(arg, "PREFIX") {
             prefixes.push(&rest.next().ok_or(Failure::Syntax)?[..]);
-        } else if !is_word(word, "REDIRECT") {
+        } else if !is_word(arg, "REDIRECT") {
             return Err(Failure::Syntax);
         } else if redirect.replace(integer(rest.next().ok_or(Failure::Syntax)?)?).is_some() {
             return Err(Failure::text("ERR A client can only redirect to a single other client"));
         }
     }
-    if !is_word(&words[0], "ON") {
-        return if is_word(&words[0], "OFF") { Ok((None, redirect)) } else { Err(Failure::Syntax) };
+    if !is_word(&args[0], "ON") {
+        return if is_word(&args[0], "OFF") { Ok((None, redirect)) } else { Err(Failure::Syntax) };
     }
-    let [is_broadcast, opts_in, opts_out, skips_own] = flags;
+    let [is_broadcast, opts_in, opts_out, skips_own_writes] = flags;
     let mode = match (is_broadcast, opts_in, opts_out) {
         (false, ..) if !prefixes.is_empty() => {
             Err("ERR PREFIX option requires BCAST mode to be enabled")
@@ -141,7 +141,12 @@ fn parse_tracking(words: &[Vec<u8>]) -> Result<(Option<Options>, Option<i64>)> {
     let mode = mode.map_err(Failure::text)?;
     prefixes.extend((is_broadcast && prefixes.is_empty()).then_some(&b""[..]));
     Ok((
-        Some(Options { mode, prefixes: checked_prefixes(&prefixes)?, skips_own, redirect: None }),
+        Some(Options {
+            mode,
+            prefixes: checked_prefixes(&prefixes)?,
+            skips_own_writes,
+            redirect: None,
+        }),
         redirect,
     ))
 }
@@ -173,12 +178,12 @@ pub(super) fn caching(call: &mut SessionCall<'_, '_>) -> Result {
             "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
         ));
     };
-    let known = [("YES", Mode::OptIn, "OPTIN"), ("NO", Mode::OptOut, "OPTOUT")];
-    let (word, mode, name) =
-        known.into_iter().find(|it| is_word(call.arguments[2], it.0)).ok_or(Failure::Syntax)?;
+    let choices = [("YES", Mode::OptIn, "OPTIN"), ("NO", Mode::OptOut, "OPTOUT")];
+    let (arg, mode, name) =
+        choices.into_iter().find(|it| is_word(call.arguments[2], it.0)).ok_or(Failure::Syntax)?;
     if tracking.mode != mode {
         let text = format!(
-            "ERR CLIENT CACHING {word} is only valid when tracking is enabled in {name} mode."
+            "ERR CLIENT CACHING {arg} is only valid when tracking is enabled in {name} mode."
         );
         return Err(Failure::text(text));
     }
@@ -208,7 +213,7 @@ pub(super) fn tracking_info(call: &mut SessionCall<'_, '_>) -> Result {
                 ("caching-yes", it.mode == Mode::OptIn && it.is_exception),
                 ("optout", it.mode == Mode::OptOut),
                 ("caching-no", it.mode == Mode::OptOut && it.is_exception),
-                ("noloop", options.skips_own),
+                ("noloop", options.skips_own_writes),
                 ("broken_redirect", it.is_redirect_broken),
             ]
         },

@@ -19,7 +19,7 @@ use super::reads::type_of;
 use super::scope::leaders_of;
 use super::sync::all;
 use crate::api::handle::Handle;
-use crate::api::scan::step_own;
+use crate::api::scan::step_local;
 use crate::peers::redis_view::Leaders;
 use crate::peers::scan as replicated;
 
@@ -41,13 +41,17 @@ pub(super) fn list(call: TaskCall) -> Task {
                 // keys it returned.
                 let cost = keys.len().clamp(1, budget);
                 keys.retain(|key| pattern.matches(key));
-                listing
-                    .on_step((of_type(handle, keys, listing.wanted_type()).await?, next), cost)?;
+                listing.on_step(
+                    (filter_by_type(handle, keys, listing.wanted_type()).await?, next),
+                    cost,
+                )?;
             } else {
-                let step = step_own(handle, from, budget, move |key| pattern.matches(key));
+                let step = step_local(handle, from, budget, move |key| pattern.matches(key));
                 let (keys, next) = step.await?;
-                listing
-                    .on_step((of_type(handle, keys, listing.wanted_type()).await?, next), budget)?;
+                listing.on_step(
+                    (filter_by_type(handle, keys, listing.wanted_type()).await?, next),
+                    budget,
+                )?;
             }
         }
         let mut pieces = listing.into_reply();
@@ -59,29 +63,29 @@ pub(super) fn list(call: TaskCall) -> Task {
 
 /// Filters keys by value type, if one is requested. The index does not store types, so each key is
 /// read.
-async fn of_type(
+async fn filter_by_type(
     handle: &Handle,
     keys: Vec<Vec<u8>>,
-    wanted: Option<ValueType>,
+    value_type: Option<ValueType>,
 ) -> Result<Vec<Vec<u8>>, Error> {
     const READ_COUNT: usize = 32;
-    if wanted.is_none() {
+    if value_type.is_none() {
         return Ok(keys);
     }
-    let mut kept = Vec::new();
+    let mut matching = Vec::new();
     for keys in keys.chunks(READ_COUNT) {
         for (key, found) in
             keys.iter().zip(all(keys.iter().map(|key| type_of(handle, key)).collect()).await)
         {
-            kept.extend((found? == wanted).then(|| key.clone()));
+            matching.extend((found? == value_type).then(|| key.clone()));
         }
     }
-    Ok(kept)
+    Ok(matching)
 }
 
 /// Aborts a scan whose client has disconnected.
 fn check_client(call: &TaskCall) -> Result<(), Failure> {
-    if call.client.presence.is_over(Instant::now()) {
+    if call.client.presence.is_abandoned(Instant::now()) {
         return Err(Failure::text("ERR the client has closed its connection"));
     }
     Ok(())
@@ -91,8 +95,8 @@ fn check_client(call: &TaskCall) -> Result<(), Failure> {
 pub(super) fn random_key(call: TaskCall) -> Task {
     Box::pin(async move {
         if call.handle.is_replicated() {
-            let drawn = replicated::random_key(&call.handle).await?;
-            call.reply(|reply| match drawn {
+            let random = replicated::random_key(&call.handle).await?;
+            call.reply(|reply| match random {
                 Some(key) => reply.bulk(&key),
                 None => reply.null(),
             });
@@ -113,16 +117,18 @@ pub(super) fn random_key(call: TaskCall) -> Task {
         };
         // If all keys of the chosen shard have expired, try the others.
         let mut shards = (chosen..counts.len()).chain(0..chosen);
-        let drawn = loop {
+        let random = loop {
             let Some(shard) = shards.next() else { break None };
-            let drawn =
-                draw(&call.handle, u16::try_from(shard).expect("shard indexes fit in 16 bits"))
-                    .await?;
-            if drawn.is_some() {
-                break drawn;
+            let random = random_key_of_shard(
+                &call.handle,
+                u16::try_from(shard).expect("shard indexes fit in 16 bits"),
+            )
+            .await?;
+            if random.is_some() {
+                break random;
             }
         };
-        call.reply(|reply| match drawn {
+        call.reply(|reply| match random {
             Some(key) => reply.bulk(&key),
             None => reply.null(),
         });
@@ -131,7 +137,7 @@ pub(super) fn random_key(call: TaskCall) -> Task {
 }
 
 /// Returns a random key of one shard.
-async fn draw(handle: &Handle, shard: u16) -> Result<Option<Vec<u8>>, Error> {
+async fn random_key_of_shard(handle: &Handle, shard: u16) -> Result<Option<Vec<u8>>, Error> {
     let layout = handle.node().layout;
     let first = ShardRange::new(shard, layout.shard_count).first();
     let work = move |shards: &mut Shards| shards.of(first).random_key();
@@ -157,9 +163,9 @@ pub(super) fn db_size(call: TaskCall) -> Task {
 /// Returns the number of keys in the slots that this node leads. Small counts are exact. Larger
 /// ones are estimated as the node's share of the total, so that the results of all nodes add up.
 async fn led_key_count(call: &TaskCall, leaders: &Leaders) -> Result<u64, Failure> {
-    const COUNTED_MAX: u64 = 20_000;
+    const EXACT_COUNT_MAX: u64 = 20_000;
     let all = replicated::key_count(&call.handle).await?;
-    if all > COUNTED_MAX {
+    if all > EXACT_COUNT_MAX {
         return Ok(leaders.part_of(all));
     }
     let (mut next, mut count) = (Some(Token::MIN), 0);
@@ -181,7 +187,7 @@ pub(super) fn flush(call: TaskCall) -> Task {
     Box::pin(async move {
         match &call.arguments[1..] {
             [] => {}
-            [word] if is_word(word, "ASYNC") || is_word(word, "SYNC") => {}
+            [arg] if is_word(arg, "ASYNC") || is_word(arg, "SYNC") => {}
             _ => return Err(Failure::Syntax),
         }
         if !call.handle.is_replicated() || !replicated::is_empty(&call.handle).await? {

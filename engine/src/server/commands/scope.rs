@@ -49,7 +49,7 @@ pub(crate) struct ScopeCell(Rc<RefCell<Choice>>);
 
 impl ScopeCell {
     /// Returns the scope, or `None` if it has not been determined.
-    pub(crate) fn known(&self) -> Option<Scope> {
+    pub(crate) fn effective(&self) -> Option<Scope> {
         match *self.0.borrow() {
             Choice::Undetermined => None,
             Choice::ClusterAware(_) => Some(Scope::Led),
@@ -60,14 +60,14 @@ impl ScopeCell {
     /// Called when the client sends a command that marks it as cluster-aware.
     pub(crate) fn mark_cluster_aware(&self, known_leaders: Option<Leaders>) {
         let mut choice = self.0.borrow_mut();
-        let is_new = known_leaders.is_some() || matches!(*choice, Choice::Undetermined);
-        if is_new && !matches!(*choice, Choice::Fixed(_)) {
+        let is_update = known_leaders.is_some() || matches!(*choice, Choice::Undetermined);
+        if is_update && !matches!(*choice, Choice::Fixed(_)) {
             *choice = Choice::ClusterAware(known_leaders);
         }
     }
 
     /// Sets the scope explicitly, or resets it with `None`.
-    pub(crate) fn fix(&self, scope: Option<Scope>) {
+    pub(crate) fn set_explicit(&self, scope: Option<Scope>) {
         self.0.replace(scope.map_or(Choice::Undetermined, Choice::Fixed));
     }
 }
@@ -101,7 +101,7 @@ impl Presence {
     }
 
     /// Returns true if a scan should be aborted at `now` because its client is presumed gone.
-    pub(crate) fn is_over(&self, now: Instant) -> bool {
+    pub(crate) fn is_abandoned(&self, now: Instant) -> bool {
         match self.0.get() {
             ConnectionState::Connected => false,
             ConnectionState::HalfClosed(since) => {
@@ -136,10 +136,10 @@ pub(crate) async fn leaders_of(call: &TaskCall) -> Result<Option<Leaders>, Failu
         Choice::Fixed(Scope::Led) => None,
         Choice::ClusterAware(known_leaders) => known_leaders,
     };
-    let present = crate::peers::redis_view::leaders(&call.handle).await?;
-    if known_leaders.as_ref().is_some_and(|known_leaders| !known_leaders.are_same(&present)) {
+    let current = crate::peers::redis_view::leaders(&call.handle).await?;
+    if known_leaders.as_ref().is_some_and(|known_leaders| !known_leaders.are_same(&current)) {
         return Ok(None);
     }
-    call.client.scope.mark_cluster_aware(Some(present.clone()));
-    Ok(Some(present))
+    call.client.scope.mark_cluster_aware(Some(current.clone()));
+    Ok(Some(current))
 }

@@ -27,15 +27,15 @@ pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(call.arguments.len() - 2);
     for digest in &call.arguments[2..] {
-        let is_known = call.state.scripts.find(&call.state.shared.scripts, digest).is_ok();
-        call.reply.integer(i64::from(is_known));
+        let is_cached = call.state.scripts.find(&call.state.shared.scripts, digest).is_ok();
+        call.reply.integer(i64::from(is_cached));
     }
     Ok(())
 }
 
 /// `SCRIPT FLUSH [ASYNC | SYNC]`
 #[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
-pub(super) fn forget(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn flush(call: &mut SessionCall<'_, '_>) -> Result {
     call.state.shared.scripts.clear();
     call.reply.ok();
     Ok(())

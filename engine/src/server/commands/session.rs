@@ -79,7 +79,7 @@ pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.name.clear();
     call.client.no_evict = false;
     call.client.no_touch = false;
-    call.client.scope.fix(None);
+    call.client.scope.set_explicit(None);
     call.state.feed.reset(call.client.id);
     call.client.subscriptions = [0; 3];
     call.client.tracking = None;
@@ -111,12 +111,12 @@ pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
 /// Logs the client in as `user`. A failure is recorded in the ACL log.
 fn authenticate(client: &mut Client, state: &ServerState, user: &[u8], password: &[u8]) -> Result {
     let Some(found) = state.shared.users.authenticate(user, password) else {
-        let known = state.shared.users.get(&text(user));
+        let named_user = state.shared.users.get(&text(user));
         state.shared.users.refusals.note(
             Denied::login(),
             "toplevel",
-            known.as_deref(),
-            client.address.in_redis(),
+            named_user.as_deref(),
+            client.address.to_redis_format(),
             state.now,
         );
         return Err(Failure::WrongPassword);
@@ -144,16 +144,16 @@ pub(super) fn hello(call: &mut SessionCall<'_, '_>) -> Result {
             }
         };
         let mut rest = call.arguments[2..].iter();
-        while let Some(word) = rest.next() {
-            let wrong =
-                || Failure::text(format!("ERR Syntax error in HELLO option '{}'", text(word)));
-            if is_word(word, "AUTH") {
-                let user = rest.next().ok_or_else(wrong)?;
-                credentials = Some((*user, *rest.next().ok_or_else(wrong)?));
-            } else if is_word(word, "SETNAME") {
-                name = Some(checked_name(rest.next().ok_or_else(wrong)?, "Client names")?);
+        while let Some(arg) = rest.next() {
+            let syntax_error =
+                || Failure::text(format!("ERR Syntax error in HELLO option '{}'", text(arg)));
+            if is_word(arg, "AUTH") {
+                let user = rest.next().ok_or_else(syntax_error)?;
+                credentials = Some((*user, *rest.next().ok_or_else(syntax_error)?));
+            } else if is_word(arg, "SETNAME") {
+                name = Some(checked_name(rest.next().ok_or_else(syntax_error)?, "Client names")?);
             } else {
-                return Err(wrong());
+                return Err(syntax_error());
             }
         }
     }
@@ -221,7 +221,8 @@ pub(super) fn describe(
     unread_bytes: usize,
 ) -> String {
     let seconds = |then| state.now.saturating_duration_since(then).as_secs();
-    let local = client.local_address.as_ref().map_or_else(String::new, ClientAddress::in_redis);
+    let local =
+        client.local_address.as_ref().map_or_else(String::new, ClientAddress::to_redis_format);
     let [sub, psub, ssub] = client.subscriptions;
     let mut flags = String::new();
     if client.no_evict {
@@ -247,7 +248,7 @@ pub(super) fn describe(
          tot-mem={memory_bytes} events=r cmd={} user={} redir={} resp={} lib-name={} \
          lib-ver={}\n",
         client.id,
-        client.address.in_redis(),
+        client.address.to_redis_format(),
         text(&client.name),
         seconds(client.connected_at),
         seconds(client.active_at),
@@ -281,14 +282,14 @@ pub(super) fn set_client_name(call: &mut SessionCall<'_, '_>) -> Result {
 /// Maximum length of a client or library name. The names are copied into logs.
 const NAME_BYTES_MAX: usize = 256;
 
-/// Validates a name supplied by a client. `what` is the subject of the error message.
-fn checked_name(name: &[u8], what: &str) -> Result<Vec<u8>> {
+/// Validates a name supplied by a client. `subject` is the subject of the error message.
+fn checked_name(name: &[u8], subject: &str) -> Result<Vec<u8>> {
     if name.len() > NAME_BYTES_MAX {
-        let text = format!("ERR {what} cannot be longer than {NAME_BYTES_MAX} bytes.");
+        let text = format!("ERR {subject} cannot be longer than {NAME_BYTES_MAX} bytes.");
         return Err(Failure::text(text));
     }
     if !name.iter().all(u8::is_ascii_graphic) {
-        let text = format!("ERR {what} cannot contain spaces, newlines or special characters.");
+        let text = format!("ERR {subject} cannot contain spaces, newlines or special characters.");
         return Err(Failure::text(text));
     }
     Ok(name.to_vec())
@@ -310,10 +311,10 @@ pub(super) fn set_client_info(call: &mut SessionCall<'_, '_>) -> Result {
     Ok(())
 }
 
-fn on_or_off(word: &[u8]) -> Result<bool> {
-    match word {
-        _ if is_word(word, "ON") => Ok(true),
-        _ if is_word(word, "OFF") => Ok(false),
+fn on_or_off(arg: &[u8]) -> Result<bool> {
+    match arg {
+        _ if is_word(arg, "ON") => Ok(true),
+        _ if is_word(arg, "OFF") => Ok(false),
         _ => Err(Failure::Syntax),
     }
 }
@@ -334,11 +335,11 @@ pub(super) fn set_no_touch(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// `CLIENT REPLY ON | OFF | SKIP`
 pub(super) fn set_reply_mode(call: &mut SessionCall<'_, '_>) -> Result {
-    let word = call.arguments[2];
-    call.client.reply_mode = match word {
-        _ if is_word(word, "ON") => ReplyMode::On,
-        _ if is_word(word, "OFF") => ReplyMode::Off,
-        _ if is_word(word, "SKIP") => {
+    let arg = call.arguments[2];
+    call.client.reply_mode = match arg {
+        _ if is_word(arg, "ON") => ReplyMode::On,
+        _ if is_word(arg, "OFF") => ReplyMode::Off,
+        _ if is_word(arg, "SKIP") => {
             // `SKIP` does not re-enable replies that are off.
             if call.client.reply_mode == ReplyMode::Off {
                 ReplyMode::Off
@@ -382,14 +383,14 @@ pub(super) fn empty_list(call: &mut SessionCall<'_, '_>) -> Result {
 
 /// Replies OK to a command that is a no-op in GridKV.
 #[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
-pub(super) fn done(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn reply_ok(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.ok();
     Ok(())
 }
 
 /// `CLIENT UNBLOCK id`: replies 0, because no client ever blocks.
 #[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
-pub(super) fn zero(call: &mut SessionCall<'_, '_>) -> Result {
+pub(super) fn client_unblock(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(0);
     Ok(())
 }

@@ -82,40 +82,41 @@ async fn read(
     let core_of = |token: Token| handle.node().layout.core_of(token);
     let core = core_of(handle.token_of(keys.last().expect("the step has keys")));
     // The keys of a page are ordered by core.
-    let own = keys.iter().rev().take_while(|key| core_of(handle.token_of(key)) == core).count();
-    let mut own = keys.split_off(keys.len() - own);
+    let local_keys =
+        keys.iter().rev().take_while(|key| core_of(handle.token_of(key)) == core).count();
+    let mut local_keys = keys.split_off(keys.len() - local_keys);
     // Read at least one key, and as many as fit in one iteration. Disk reads are issued together.
     let read = move |shards: &mut Shards| {
-        let (effort, rest) = (shards.effort().clone(), own.iter().enumerate());
-        let fitting = rest.take_while(|(at, _)| *at == 0 || !effort.is_spent());
-        let records = for_all(fitting, |(_, key)| {
+        let (effort, rest) = (shards.effort().clone(), local_keys.iter().enumerate());
+        let within_budget = rest.take_while(|(at, _)| *at == 0 || !effort.is_spent());
+        let records = for_all(within_budget, |(_, key)| {
             let key = Key::new(shards.token_key(), key);
             Ok(shards.of(key.token).inspect(key)?.map(Versioned::from))
         })?;
-        Ok((std::mem::take(&mut own), records))
+        Ok((std::mem::take(&mut local_keys), records))
     };
-    let (mut own, records) = handle.retry_on(core, read).await?;
-    keys.extend(own.split_off(records.len()));
-    Ok(own.into_iter().zip(records).collect())
+    let (mut local_keys, records) = handle.retry_on(core, read).await?;
+    keys.extend(local_keys.split_off(records.len()));
+    Ok(local_keys.into_iter().zip(records).collect())
 }
 
 /// Runs the futures concurrently and returns their results in order.
 pub(super) async fn all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
     let mut futures: Vec<_> = futures.into_iter().map(|it| (Box::pin(it), None)).collect();
     std::future::poll_fn(|context| {
-        let mut is_over = true;
-        for (future, done) in &mut futures {
-            if done.is_none()
+        let mut all_ready = true;
+        for (future, result) in &mut futures {
+            if result.is_none()
                 && let Poll::Ready(output) = future.as_mut().poll(context)
             {
-                *done = Some(output);
+                *result = Some(output);
             }
-            is_over &= done.is_some();
+            all_ready &= result.is_some();
         }
-        if is_over { Poll::Ready(()) } else { Poll::Pending }
+        if all_ready { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
-    futures.into_iter().map(|(_, done)| done.expect("each future has ended")).collect()
+    futures.into_iter().map(|(_, result)| result.expect("each future has ended")).collect()
 }
 
 /// Sends a chunk of the reply and waits until the client has read most of the earlier data.
@@ -136,9 +137,9 @@ async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result<(), Failure> {
 
 /// `REPLCONF option value`: accepts the options that `redis-cli --rdb` sends before `SYNC`.
 pub(super) fn replica_option(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
-    let word = call.arguments[1];
-    if !["capa", "rdb-only"].iter().any(|known| is_word(word, known)) {
-        let text = format!("ERR '{}' is for Redis replication, which is not supported", text(word));
+    let arg = call.arguments[1];
+    if !["capa", "rdb-only"].iter().any(|option| is_word(arg, option)) {
+        let text = format!("ERR '{}' is for Redis replication, which is not supported", text(arg));
         return Err(Failure::text(text));
     }
     call.reply.ok();

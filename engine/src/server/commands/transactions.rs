@@ -67,8 +67,8 @@ impl Watches {
             return Err(Failure::text(text));
         }
         let share = watched.share.get_or_insert_with(|| owner.share());
-        share.add(2 * key.len() + ENTRY_BYTES).map_err(|who| {
-            Failure::text(format!("ERR too many bytes are held for {who} (input_limit)"))
+        share.add(2 * key.len() + ENTRY_BYTES).map_err(|holder| {
+            Failure::text(format!("ERR too many bytes are held for {holder} (input_limit)"))
         })
     }
 }
@@ -119,8 +119,8 @@ pub(crate) fn watch(call: TaskCall) -> Pin<Box<dyn Future<Output = Result>>> {
         let mut new: BTreeSet<&Vec<u8>> = call.arguments[1..].iter().collect();
         new.retain(|key| !watches.has(key));
         new.iter().try_for_each(|key| watches.reserve(key, owner))?;
-        let found = capture(&call.handle, new.into_iter().cloned().collect()).await?;
-        watches.0.borrow_mut().keys.extend(found.into_iter().map(|it| (it.key.clone(), it)));
+        let captured = capture(&call.handle, new.into_iter().cloned().collect()).await?;
+        watches.0.borrow_mut().keys.extend(captured.into_iter().map(|it| (it.key.clone(), it)));
         call.reply_ok();
         Ok(())
     })
@@ -141,26 +141,27 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> std::result::Result<Vec
                 .push(key);
         }
     }
-    let mut answers = Vec::with_capacity(by_core.len());
+    let mut pending_results = Vec::with_capacity(by_core.len());
     for (core, keys) in by_core {
         let find = move |shards: &mut Shards| {
-            let (mut found, mut on_disk) = (Vec::new(), Vec::new());
+            let (mut captured, mut on_disk) = (Vec::new(), Vec::new());
             for bytes in &keys {
                 let key = Key::new(shards.token_key(), bytes);
                 let shard = shards.of(key.token);
                 if shard.is_on_disk(key) {
                     on_disk.push(bytes.clone());
                 } else {
-                    found.push(Watch::of(shard, key)?);
+                    captured.push(Watch::of(shard, key)?);
                 }
             }
-            Ok((found, on_disk))
+            Ok((captured, on_disk))
         };
-        answers.push(handle.start_retry_on(core, find).await?);
+        pending_results.push(handle.start_retry_on(core, find).await?);
     }
-    for answer in answers {
-        let (found, on_disk) = handle.wait_for(answer).await.map_err(|_| Error::Interrupted)??;
-        watches.extend(found);
+    for pending in pending_results {
+        let (captured, on_disk) =
+            handle.wait_for(pending).await.map_err(|_| Error::Interrupted)??;
+        watches.extend(captured);
         remaining.extend(on_disk);
     }
     for key in remaining {

@@ -61,38 +61,38 @@ pub(super) fn rename_if_absent_in_steps(call: TaskCall) -> Task {
 /// `COPY source destination [DB 0] [REPLACE]`, in a cluster.
 pub(super) fn copy_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
-        let words: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
-        let how = parse_copy(&words)?;
-        let moved = move_in_steps(&call.handle, words[1], words[2], how).await?;
+        let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
+        let mode = parse_copy(&args)?;
+        let moved = move_in_steps(&call.handle, args[1], args[2], mode).await?;
         call.reply(|reply| reply.integer(i64::from(moved == Moved::Done)));
         Ok(())
     })
 }
 
-/// Copies `source` to `target`, then deletes `source` if `how` requires it and it is unchanged.
-async fn move_in_steps(handle: &Handle, source: &[u8], target: &[u8], how: Move) -> Result<Moved> {
+/// Copies `source` to `target`, then deletes `source` if `mode` requires it and it is unchanged.
+async fn move_in_steps(handle: &Handle, source: &[u8], target: &[u8], mode: Move) -> Result<Moved> {
     let Some(found) = get_any(handle, source).await? else { return Ok(Moved::NoSource) };
     let Versioned { value, value_type, expires_at, .. } = found;
     let is_written = if value_type == ValueType::String {
-        let condition = if how.replaces_target { Condition::Always } else { Condition::Absent };
+        let condition = if mode.replaces_target { Condition::Always } else { Condition::Absent };
         let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
         let options = SetOptions::default().with_expiry(expiry).with_condition(condition);
         handle.set_with(target, value, options).await? != SetOutcome::ConditionFailed
     } else {
         let write = move |shard: &mut Shard, key: &[u8]| {
             let key = shard.key(key);
-            let is_free = shard.inspect(key)?.is_none() || how.replaces_target;
-            if is_free {
+            let can_write = shard.inspect(key)?.is_none() || mode.replaces_target;
+            if can_write {
                 shard.write_as(key, value_type, &value, expires_at)?;
             }
-            Ok(is_free)
+            Ok(can_write)
         };
         handle.on_owner(Access::Write, target.to_vec(), write).await?
     };
     if !is_written {
         return Ok(Moved::TargetExists);
     }
-    if how.removes_source {
+    if mode.removes_source {
         handle.compare_and_delete(source, found.version).await?;
     }
     Ok(Moved::Done)
@@ -107,9 +107,12 @@ pub(super) fn set_all_if_absent_in_steps(call: TaskCall) -> Task {
         let mut written: Vec<(&[u8], Version)> = Vec::new();
         let mut outcome = Ok(true);
         for pair in call.arguments[1..].chunks_exact(2) {
-            let own = written.iter().find(|(own, _)| *own == pair[0]).map(|(_, version)| *version);
+            let own_version = written
+                .iter()
+                .find(|(own_version, _)| *own_version == pair[0])
+                .map(|(_, version)| *version);
             // If a key occurs twice, the later value wins.
-            let condition = own.map_or(Condition::Absent, Condition::Version);
+            let condition = own_version.map_or(Condition::Absent, Condition::Version);
             let options = SetOptions::default().with_condition(condition);
             match call.handle.set_with(&pair[0], pair[1].clone(), options).await {
                 Ok(SetOutcome::Written(version)) => written.push((&pair[0], version)),
@@ -134,18 +137,18 @@ pub(super) fn set_all_if_absent_in_steps(call: TaskCall) -> Task {
 /// `BITOP` in a cluster: each source is read separately, and then the result is written.
 pub(super) fn combine_bits_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
-        let words: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
-        let operation = Operation::parse(&words)?;
+        let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
+        let operation = Operation::parse(&args)?;
         let mut combined = Combined::default();
-        for (index, key) in words[3..].iter().enumerate() {
+        for (index, key) in args[3..].iter().enumerate() {
             let value = call.handle.get(key).await?.unwrap_or_default();
             combined.add(operation, index, &value);
         }
         let combined = combined.finish(operation);
         if combined.is_empty() {
-            call.handle.delete(words[2]).await?;
+            call.handle.delete(args[2]).await?;
         } else {
-            call.handle.set(words[2], combined).await?;
+            call.handle.set(args[2], combined).await?;
         }
         call.reply(|reply| reply.integer(len_integer(combined.len())));
         Ok(())
@@ -157,15 +160,15 @@ pub(super) fn combine_bits_in_steps(call: TaskCall) -> Task {
 pub(super) fn set_all_in_steps(call: TaskCall) -> Task {
     Box::pin(async move {
         let mut found = Vec::new();
-        let words: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
-        let command = command_of(words[0], || None).expect("the command is in the table");
+        let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
+        let command = command_of(args[0], || None).expect("the command is in the table");
         let mut keys = BTreeSet::new();
-        for key in command.keys_of(&words).into_iter().filter(|key| keys.insert(*key)) {
+        for key in command.keys_of(&args).into_iter().filter(|key| keys.insert(*key)) {
             let record = get_any(&call.handle, key).await?;
             found.push(KeyRecord { token: call.handle.token_of(key), key: key.to_vec(), record });
         }
         let token = found.first().map_or(Token::MIN, |found| found.token);
-        let mut transaction = Transaction::of(command, &words);
+        let mut transaction = Transaction::of(command, &args);
         transaction.protocol = call.protocol;
         let run = move |shards: &mut Shards| transaction.run_on_copies(shards.of(token), found);
         let (reply, written) =
@@ -240,10 +243,10 @@ async fn read_both(call: &TaskCall) -> Result<[Vec<u8>; 2]> {
             [call.handle.get(a).await?, call.handle.get(b).await?].map(Option::unwrap_or_default)
         );
     }
-    let both =
+    let mget =
         Transaction::of(command_of(b"mget", || None).expect("MGET is a command"), &[b"mget", a, b]);
     let reply =
-        call.handle.transact(call.core, |core, on_end| core.begin_with(both, on_end)).await?;
+        call.handle.transact(call.core, |core, on_end| core.begin_with(mget, on_end)).await?;
     let Ok(Some((Value::Array(mut values), _))) = parse_reply(&reply) else {
         return Err(Failure::text("ERR the values are too long to compare"));
     };
@@ -253,15 +256,15 @@ async fn read_both(call: &TaskCall) -> Result<[Vec<u8>; 2]> {
     }))
 }
 
-fn parse_lcs(words: &[Vec<u8>]) -> Result<LcsOptions> {
+fn parse_lcs(args: &[Vec<u8>]) -> Result<LcsOptions> {
     let mut options = LcsOptions::default();
-    let mut rest = words.iter();
-    while let Some(word) = rest.next() {
-        match word {
-            _ if is_word(word, "LEN") => options.wants_len = true,
-            _ if is_word(word, "IDX") => options.wants_matches = true,
-            _ if is_word(word, "WITHMATCHLEN") => options.wants_match_len = true,
-            _ if is_word(word, "MINMATCHLEN") => {
+    let mut rest = args.iter();
+    while let Some(arg) = rest.next() {
+        match arg {
+            _ if is_word(arg, "LEN") => options.wants_len = true,
+            _ if is_word(arg, "IDX") => options.wants_matches = true,
+            _ if is_word(arg, "WITHMATCHLEN") => options.wants_match_len = true,
+            _ if is_word(arg, "MINMATCHLEN") => {
                 let len = integer(rest.next().ok_or(Failure::Syntax)?)?;
                 options.match_len_min = usize::try_from(len).unwrap_or(0);
             }
@@ -326,12 +329,12 @@ fn lcs_backtrack(table: &[u32], a: &[u8], b: &[u8]) -> (Vec<u8>, Vec<Match>) {
 
 fn write_matches(reply: &mut Reply<'_>, options: &LcsOptions, matches: &[Match], len: i64) {
     let index = |at: usize| i64::try_from(at).unwrap_or(i64::MAX);
-    let shown: Vec<&Match> =
+    let reported: Vec<&Match> =
         matches.iter().filter(|(_, _, len)| *len >= options.match_len_min).collect();
     reply.map(2);
     reply.bulk(b"matches");
-    reply.array(shown.len());
-    for (in_a, in_b, match_len) in shown {
+    reply.array(reported.len());
+    for (in_a, in_b, match_len) in reported {
         reply.array(if options.wants_match_len { 3 } else { 2 });
         for (first, last) in [in_a, in_b] {
             reply.array(2);

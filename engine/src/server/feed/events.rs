@@ -32,9 +32,9 @@ impl Server {
         let (now, limits) = (state.instant(), limits(state));
         let Feed { changes: Some(changes), fanout, .. } = &mut state.feed else { return };
         let mut queues = self.queues(&mut state.base.counters, state.base.now, notified);
-        let begun_at = Instant::now();
-        for _ in (0..CHANGE_COUNT_MAX).take_while(|_| begun_at.elapsed() < TIME_MAX) {
-            let found = changes.find(|found| match found {
+        let started_at = Instant::now();
+        for _ in (0..CHANGE_COUNT_MAX).take_while(|_| started_at.elapsed() < TIME_MAX) {
+            let item = changes.find(|item| match item {
                 ChangeItem::Changed(it) => {
                     let name: &[u8] = match (it.value, it.value_type) {
                         (None, _) => b"del",
@@ -47,7 +47,7 @@ impl Server {
                 ChangeItem::Cleared(_) => Ok(None),
                 ChangeItem::Lagged(_) => Err(()),
             });
-            match found {
+            match item {
                 None => return,
                 Some(Ok(None)) => {}
                 Some(Ok(Some((key, name)))) => {

@@ -13,7 +13,7 @@ use gridkv_core::pubsub::{Entry, Topic, TopicKind};
 use gridkv_core::resp::{Protocol, Reply};
 use gridkv_net::ring::ConnectionId;
 
-use super::{Feed, Notified, listening};
+use super::{Feed, Notified, serving_session};
 use crate::server::Server;
 use crate::server::session::Session;
 use crate::server::state::ServerState;
@@ -24,13 +24,13 @@ pub(crate) const PREFIX_COUNT_MAX: usize = 1_024;
 
 /// Maximum bytes of keys sent to all clients for one batch of changes. The remaining clients get an
 /// invalidation of all keys.
-const NAMED_BYTES_MAX: usize = 16 << 20;
+const KEY_LIST_BYTES_MAX: usize = 16 << 20;
 
 /// The part of a client's tracking [`Options`] that its session needs for each request.
 #[derive(Debug)]
 pub(crate) struct Tracking {
     pub(crate) mode: Mode,
-    pub(crate) skips_own: bool,
+    pub(crate) skips_own_writes: bool,
     pub(crate) redirect: Option<u64>,
     pub(crate) is_redirect_broken: bool,
     /// Set by `CLIENT CACHING` for the next request or transaction.
@@ -47,24 +47,24 @@ impl Feed {
     }
 }
 
-/// Adds the prefixes of `earlier` to `options`, or fails if the two are incompatible.
-fn merge(earlier: &Options, options: &mut Options) -> Result<(), Failure> {
-    let switched = match (earlier.mode, options.mode) {
+/// Adds the prefixes of `previous` to `options`, or fails if the two are incompatible.
+fn merge(previous: &Options, options: &mut Options) -> Result<(), Failure> {
+    let switched = match (previous.mode, options.mode) {
         (from, to) if (from == Mode::Broadcast) != (to == Mode::Broadcast) => {
             Some("BCAST mode on/off")
         }
         (Mode::OptIn, Mode::OptOut) | (Mode::OptOut, Mode::OptIn) => Some("OPTIN/OPTOUT mode"),
         _ => None,
     };
-    if let Some(what) = switched {
+    if let Some(setting) = switched {
         return Err(Failure::text(format!(
-            "ERR You can't switch {what} before disabling tracking for this client, and then re-enabling it with a different mode."
+            "ERR You can't switch {setting} before disabling tracking for this client, and then re-enabling it with a different mode."
         )));
     }
     for new in &options.prefixes {
         let overlaps =
             |old: &&Vec<u8>| *old != new && (old.starts_with(new) || new.starts_with(old));
-        if let Some(old) = earlier.prefixes.iter().find(overlaps) {
+        if let Some(old) = previous.prefixes.iter().find(overlaps) {
             return Err(Failure::text(format!(
                 "ERR Prefix '{}' overlaps with an existing prefix '{}'. Prefixes for a single client must not overlap.",
                 text(new),
@@ -72,7 +72,7 @@ fn merge(earlier: &Options, options: &mut Options) -> Result<(), Failure> {
             )));
         }
     }
-    options.prefixes.extend(earlier.prefixes.iter().cloned());
+    options.prefixes.extend(previous.prefixes.iter().cloned());
     Ok(())
 }
 
@@ -84,7 +84,7 @@ fn invalidate(
     notified: &mut Notified,
 ) {
     let protocol = session.client.protocol;
-    let words: &[&[u8]] = match protocol {
+    let header: &[&[u8]] = match protocol {
         Protocol::Resp3 => &[b"invalidate"],
         Protocol::Resp2 if is_redirected && session.client.is_subscribed() => {
             &[b"message", b"__redis__:invalidate"]
@@ -92,8 +92,8 @@ fn invalidate(
         Protocol::Resp2 => return,
     };
     let mut reply = Reply::new(session.pushes(), protocol);
-    reply.push(words.len() + 1);
-    words.iter().for_each(|word| reply.bulk(word));
+    reply.push(header.len() + 1);
+    header.iter().for_each(|part| reply.bulk(part));
     match keys {
         Some(keys) => {
             reply.array(keys.len());
@@ -124,8 +124,8 @@ impl Server {
             state.feed.end_tracking(client.id);
             return Ok(());
         };
-        if let Some((earlier, _)) = state.feed.trackers.get(client.id) {
-            merge(earlier, &mut options)?;
+        if let Some((previous, _)) = state.feed.trackers.get(client.id) {
+            merge(previous, &mut options)?;
         }
         if options.prefixes.len() > PREFIX_COUNT_MAX {
             return Err(Failure::text(format!(
@@ -134,12 +134,14 @@ impl Server {
         }
         let mut share = state.owner(&client.user).share();
         share.add(options.prefixes.iter().map(|it| 2 * (it.len() + ENTRY_BYTES)).sum()).map_err(
-            |who| Failure::text(format!("ERR too many bytes are held for {who} (input_limit)")),
+            |holder| {
+                Failure::text(format!("ERR too many bytes are held for {holder} (input_limit)"))
+            },
         )?;
         let tracking = Tracking {
             mode: options.mode,
             // In a cluster, a write is applied in a later iteration, and also on other nodes.
-            skips_own: options.skips_own && !state.is_replicated(),
+            skips_own_writes: options.skips_own_writes && !state.is_replicated(),
             redirect: options.redirect.map(|to| to.id),
             is_redirect_broken: false,
             is_exception: false,
@@ -166,9 +168,9 @@ impl Server {
             Entry::Flushed.push(&mut flushed);
             &flushed
         });
-        let mut budget = NAMED_BYTES_MAX;
+        let mut budget = KEY_LIST_BYTES_MAX;
         state.feed.trackers.invalidate(entries, |id, (options, connection), keys| {
-            let Some(session) = listening(&mut self.sessions, *connection) else { return };
+            let Some(session) = serving_session(&mut self.sessions, *connection) else { return };
             let user = &session.client.user;
             let unchecked = keys.filter(|_| options.mode == Mode::Broadcast && !user.is_free());
             let readable: Option<Vec<_>> =
@@ -202,7 +204,11 @@ impl Server {
     ) {
         match redirect {
             Redirect::Keys { from, to, keys } => {
-                match state.feed.targets.get(&to).and_then(|id| listening(&mut self.sessions, *id))
+                match state
+                    .feed
+                    .targets
+                    .get(&to)
+                    .and_then(|id| serving_session(&mut self.sessions, *id))
                 {
                     Some(session) => invalidate(session, keys.as_deref(), true, notified),
                     None => {
@@ -216,7 +222,7 @@ impl Server {
                 else {
                     return;
                 };
-                let Some(session) = listening(&mut self.sessions, *id) else { return };
+                let Some(session) = serving_session(&mut self.sessions, *id) else { return };
                 session.client.tracking.iter_mut().for_each(|it| it.is_redirect_broken = true);
                 if session.client.protocol == Protocol::Resp3 {
                     let mut reply = Reply::new(session.pushes(), Protocol::Resp3);

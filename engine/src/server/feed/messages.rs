@@ -11,7 +11,7 @@ use gridkv_core::replies::shared::{SharedBacklog, SharedFrame};
 use gridkv_core::reply_to::ReplySlot;
 use gridkv_net::ring::ConnectionId;
 
-use super::{Notified, listening};
+use super::{Notified, serving_session};
 use crate::server::Server;
 use crate::server::session::Session;
 use crate::server::state::ServerState;
@@ -38,7 +38,7 @@ pub(super) struct Queues<'a> {
 
 impl Queues<'_> {
     /// Returns a session that is about to receive output, and marks it for flushing.
-    fn changed(&mut self, id: ConnectionId) -> &mut Session {
+    fn session_for_write(&mut self, id: ConnectionId) -> &mut Session {
         let session =
             self.server.sessions[id.slot()].as_deref_mut().expect("the connection has a session");
         session.replies.lend(&mut self.server.pool);
@@ -49,25 +49,26 @@ impl Queues<'_> {
 
 impl Connections<ConnectionId> for Queues<'_> {
     fn outlet(&mut self, id: ConnectionId) -> Option<Outlet> {
-        let session = listening(&mut self.server.sessions, id)?;
+        let session = serving_session(&mut self.server.sessions, id)?;
         Some(Outlet { protocol: session.client.protocol, backlog_bytes: session.queued_bytes() })
     }
 
     fn may_read(&mut self, id: ConnectionId, key: &[u8]) -> bool {
-        listening(&mut self.server.sessions, id).is_some_and(|it| it.client.user.may_read(key))
+        serving_session(&mut self.server.sessions, id)
+            .is_some_and(|it| it.client.user.may_read(key))
     }
 
     fn write(&mut self, id: ConnectionId, bytes: &[u8]) {
-        self.changed(id).pushes().extend_from_slice(bytes);
+        self.session_for_write(id).pushes().extend_from_slice(bytes);
     }
 
     fn share(&mut self, id: ConnectionId, frame: &SharedFrame) {
-        self.changed(id).share(frame);
+        self.session_for_write(id).share(frame);
     }
 
     fn disconnect(&mut self, id: ConnectionId, reason: Disconnect) {
         let now = self.now;
-        let session = self.changed(id);
+        let session = self.session_for_write(id);
         if let Some(error) = reason.error() {
             return session.fail_connection(&Failure::text(error));
         }
@@ -107,12 +108,12 @@ impl Server {
     ) -> &'b [u8] {
         let (reply, entries) = published::detach(bytes);
         if !entries.is_empty() {
-            let (session, mut gone) =
+            let (session, mut detached_publisher) =
                 (self.session_mut(reply_slot.connection.into()), Publisher::default());
-            state
-                .routing
-                .router
-                .publish_all(session.map_or(&mut gone, |it| &mut it.publisher), entries);
+            state.routing.router.publish_all(
+                session.map_or(&mut detached_publisher, |it| &mut it.publisher),
+                entries,
+            );
         }
         reply
     }

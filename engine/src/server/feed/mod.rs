@@ -73,8 +73,8 @@ impl Feed {
             }
         }
         let user = (!client.user.is_free()).then_some(&client.user.name[..]);
-        let applicant = SubscribingClient { client: client.id, connection, user, owner };
-        let subscribed = feed.fanout.subscriptions.subscribe(now, &applicant, kind, name);
+        let subscriber = SubscribingClient { client: client.id, connection, user, owner };
+        let subscribed = feed.fanout.subscriptions.subscribe(now, &subscriber, kind, name);
         feed.drop_unused_changes();
         subscribed
     }
@@ -102,7 +102,7 @@ impl Feed {
     }
 
     /// Returns true if the client's user has permission for all of its subscriptions.
-    pub(crate) fn may_keep(&self, client: &Client) -> bool {
+    pub(crate) fn permits_subscriptions(&self, client: &Client) -> bool {
         client.user.has_all_permissions()
             || self
                 .fanout
@@ -112,7 +112,10 @@ impl Feed {
 }
 
 /// Returns the session of a connection, unless it is closing.
-fn listening(sessions: &mut [Option<Box<Session>>], id: ConnectionId) -> Option<&mut Session> {
+fn serving_session(
+    sessions: &mut [Option<Box<Session>>],
+    id: ConnectionId,
+) -> Option<&mut Session> {
     sessions[id.slot()]
         .as_deref_mut()
         .filter(|it| it.connection == id && it.phase == Phase::Serving)
@@ -140,15 +143,15 @@ impl Server {
             return;
         }
         self.users_version = version;
-        let mut gone = Vec::new();
+        let mut disconnected = Vec::new();
         for session in self.sessions.iter_mut().flatten() {
             // A client in the TLS handshake is checked when it sends its first request.
             let is_served = session.phase == Phase::Serving && !session.is_handshaking();
             if is_served && !session.refresh_user(state) {
-                gone.push(session.connection);
+                disconnected.push(session.connection);
             }
         }
-        for id in gone {
+        for id in disconnected {
             let session = self.take(id).expect("the subscriber has a session");
             self.put_bounded(state, session, 0);
         }

@@ -218,10 +218,10 @@ impl Session {
             if let Some(mut steps) = self.steps.take() {
                 self.is_in_steps = true;
                 let level = std::mem::replace(&mut self.client.level, steps.level);
-                let (done, pause) = self.serve(state, &steps.bytes[steps.at..]);
+                let (served_bytes, pause) = self.serve(state, &steps.bytes[steps.at..]);
                 self.client.level = level;
                 self.is_in_steps = false;
-                steps.at += done;
+                steps.at += served_bytes;
                 // The last one may be declined and rerun, and no push may precede its reply.
                 if steps.at < steps.bytes.len() || self.barrier.is_some() {
                     self.steps = Some(steps);
@@ -229,8 +229,8 @@ impl Session {
                 }
                 self.end_request();
             }
-            let (done, pause) = self.serve(state, &input[consumed..]);
-            consumed += done;
+            let (served_bytes, pause) = self.serve(state, &input[consumed..]);
+            consumed += served_bytes;
             if self.steps.is_none() {
                 return (consumed, pause);
             }
@@ -259,7 +259,7 @@ impl Session {
             if let Some(piecewise) = &self.piecewise {
                 let (command, key) = piecewise.next(&input[consumed..]);
                 let token = state.core.shards.token_key().token(key);
-                if let Some(pause) = blocks(state, command, token) {
+                if let Some(pause) = admission_pause(state, command, token) {
                     return (consumed, pause);
                 }
                 let Some(len) = self.advance_piecewise(state, &input[consumed..]) else {
@@ -304,13 +304,13 @@ impl Session {
             return None;
         }
         let waiting_count = self.replies.waiting_count();
-        let awaits = self.barrier.is_some() || (self.awaits_all && waiting_count > 0);
-        if awaits || self.is_full(state) {
+        let must_wait = self.barrier.is_some() || (self.awaits_all && waiting_count > 0);
+        if must_wait || self.is_full(state) {
             return Some(Pause::Replies);
         }
         let limit = state.settings.waiting_limit;
-        let is_crowded = state.unread.must_pause(self.private_bytes(), limit);
-        is_crowded.then_some(Pause::UnreadLimit)
+        let exceeds_share = state.unread.must_pause(self.private_bytes(), limit);
+        exceeds_share.then_some(Pause::UnreadLimit)
     }
 
     /// Returns true if a session that paused for its replies can resume.
@@ -433,7 +433,7 @@ impl Session {
                 return Some((parsed.start, Some(Pause::Yield)));
             }
             if let Some(command) = parsed.command
-                && let Some(pause) = blocks(state, command, parsed.token)
+                && let Some(pause) = admission_pause(state, command, parsed.token)
             {
                 return Some((parsed.start, Some(pause)));
             }
@@ -463,10 +463,10 @@ impl Session {
             let has_failed = state.counters.errors.total > errors_before;
             state.latencies.end(request.len(), reply_bytes, has_failed);
             let sizes = Sizes { request_bytes: request.len(), reply_bytes };
-            state.note_sizes(sizes, &arguments, &self.client);
+            state.log_if_large(sizes, &arguments, &self.client);
             if let Some(key) = arguments.get(command.keys.first).filter(|_| command.keys.first > 0)
             {
-                state.hot_keys.note(parsed.token, key, reply_bytes.max(request.len()));
+                state.hot_keys.record(parsed.token, key, reply_bytes.max(request.len()));
             }
             if let Some(piecewise) = &mut self.piecewise {
                 // The request stays at the front of the input until it is complete.
@@ -510,12 +510,11 @@ impl Session {
     /// cores by separate paths and could otherwise overtake them.
     #[inline]
     fn must_await_all(&self, state: &ServerState, parsed: &Parsed) -> bool {
-        let may_take_another_path = |command: &Command| {
-            command.may_take_another_path()
-                || reads::is_isolated(state, command, parsed.arguments.len())
+        let may_overtake = |command: &Command| {
+            command.may_overtake() || reads::is_isolated(state, command, parsed.arguments.len())
         };
         self.replies.waiting_count() > 0
-            && (self.is_in_steps || parsed.command.is_some_and(may_take_another_path))
+            && (self.is_in_steps || parsed.command.is_some_and(may_overtake))
     }
 
     /// Called when all parts of a request have started.
@@ -588,7 +587,7 @@ impl Session {
         match state.shared.users.get(&self.client.user.name) {
             Some(user) if user.is_on => {
                 self.client.user = user;
-                if !state.feed.may_keep(&self.client) {
+                if !state.feed.permits_subscriptions(&self.client) {
                     self.fail_connection(&Failure::text(
                         "NOPERM the user no longer has access to a channel",
                     ));
@@ -653,18 +652,18 @@ impl Session {
     /// Returns the memory held for the client, in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let steps_bytes = self.steps.as_ref().map_or(0, |steps| steps.bytes.len());
-        let own_bytes =
+        let session_bytes =
             size_of::<Self>() + self.input.capacity() + self.deferred.private_bytes() + steps_bytes;
-        own_bytes + self.replies.memory_bytes() + self.sending_bytes
+        session_bytes + self.replies.memory_bytes() + self.sending_bytes
     }
 }
 
 /// Returns the reason why a command on a key cannot start yet. Commands without keys are not held
 /// back by load, so a core with a slow disk or neighbour still reports its state.
 #[inline]
-fn blocks(state: &ServerState, command: &Command, token: Token) -> Option<Pause> {
+fn admission_pause(state: &ServerState, command: &Command, token: Token) -> Option<Pause> {
     if let Some(paused) = state.paused
-        && paused.holds_up(command)
+        && paused.delays(command)
     {
         return Some(Pause::Blocked);
     }

@@ -15,15 +15,15 @@ use crate::server::state::ServerState;
 impl Session {
     /// Validates the wrapped request as if it had been sent alone, and runs it as a transaction on
     /// its key.
-    pub(super) fn run_once(&mut self, state: &mut ServerState, words: &[&[u8]]) {
-        let (sequence, named, request) = match self.parse_once(words) {
+    pub(super) fn run_once(&mut self, state: &mut ServerState, args: &[&[u8]]) {
+        let (sequence, inner, request) = match self.parse_once(args) {
             Ok(parsed) => parsed,
             Err(failure) => return self.refuse(state, &failure),
         };
-        if let Err(denied) = self.client.user.check(named, request) {
+        if let Err(denied) = self.client.user.check(inner, request) {
             return self.deny(state, denied);
         }
-        let transaction = if matches!(named.run, Run::Digest) {
+        let transaction = if matches!(inner.run, Run::Digest) {
             let script = match state.scripts.find(&state.shared.scripts, request[1]) {
                 Ok(script) => script,
                 Err(failure) => return self.refuse(state, &failure),
@@ -32,59 +32,59 @@ impl Session {
             (request[0], request[1]) = (b"EVAL", &script);
             Transaction::of(command_of(b"eval", || None).expect("it is in the table"), &request)
         } else {
-            if named.is_script() {
+            if inner.is_script() {
                 state.scripts.add(&state.shared.scripts, request[1]);
             }
-            Transaction::of(named, request)
+            Transaction::of(inner, request)
         };
-        let key = named.keys_of(request)[0];
-        let block = words_of(&transaction, key, &self.client.user, Some((words[2], sequence)));
-        self.run_key_transaction(state, &block.iter().map(Vec::as_slice).collect::<Words<'_>>());
+        let key = inner.keys_of(request)[0];
+        let encoded = words_of(&transaction, key, &self.client.user, Some((args[2], sequence)));
+        self.run_key_transaction(state, &encoded.iter().map(Vec::as_slice).collect::<Words<'_>>());
     }
 
     /// Returns the sequence number, and the wrapped command and its arguments.
     pub(super) fn parse_once<'a, 'w>(
         &self,
-        words: &'a [&'w [u8]],
+        args: &'a [&'w [u8]],
     ) -> Result<(u64, &'static Command, &'a [&'w [u8]]), Failure> {
-        let (sequence, request) = match &words[3..] {
-            [word, number, request @ ..] if is_word(word, "seq") => {
+        let (sequence, request) = match &args[3..] {
+            [arg, number, request @ ..] if is_word(arg, "seq") => {
                 (parse_sequence(number)?, request)
             }
             request => (0, request),
         };
-        let unfit = || Failure::text("ERR GRIDKV ONCE takes a command that writes one key");
+        let unsupported = || Failure::text("ERR GRIDKV ONCE takes a command that writes one key");
         let command = request.first().and_then(|name| command_of(name, || request.get(1).copied()));
         let command = command.filter(|it| it.has(Flag::Write) && !it.has(Flag::Internal));
-        let command = command.ok_or_else(unfit)?;
+        let command = command.ok_or_else(unsupported)?;
         if let Some(failure) = self.precheck(command, request.len()) {
             return Err(failure);
         }
         let is_atomic = command.runs_in_transaction() || matches!(command.run, Run::Digest);
         if !is_atomic || command.keys_of(request).len() != 1 {
-            return Err(unfit());
+            return Err(unsupported());
         }
         Ok((sequence, command, request))
     }
 
     /// Runs a single-key transaction that is encoded as a command on that key. Later requests wait
     /// for its reply.
-    fn run_key_transaction(&mut self, state: &mut ServerState, words: &[&[u8]]) {
-        let command = command_of(words[0], || Some(words[1])).expect("it is in the table");
-        let header = self.header(command, state.core.shards.token_key().token(words[2]));
+    fn run_key_transaction(&mut self, state: &mut ServerState, args: &[&[u8]]) {
+        let command = command_of(args[0], || Some(args[1])).expect("it is in the table");
+        let header = self.header(command, state.core.shards.token_key().token(args[2]));
         let reply_slot = self.reply_slot(self.replies.next_sequence());
         let out = self.replies.buffer();
-        let before = out.len();
+        let reply_start = out.len();
         let Some(Done { result, hold }) =
-            state.core.run(header, words, ReplyTo::Client(reply_slot), out)
+            state.core.run(header, args, ReplyTo::Client(reply_slot), out)
         else {
-            return assert_eq!(self.wait_with_barrier(state, words), reply_slot);
+            return assert_eq!(self.wait_with_barrier(state, args), reply_slot);
         };
         if result == ReplyPart::Reply {
-            let reply_len = state.publish_attached(&mut self.publisher, &out[before..]).len();
-            out.truncate(before + reply_len);
-            state.counters.errors.count_reply(&out[before..]);
+            let reply_len = state.publish_attached(&mut self.publisher, &out[reply_start..]).len();
+            out.truncate(reply_start + reply_len);
+            state.counters.errors.count_reply(&out[reply_start..]);
         }
-        self.end_local(state, before, result, hold);
+        self.end_local(state, reply_start, result, hold);
     }
 }

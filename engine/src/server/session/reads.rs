@@ -33,9 +33,9 @@ pub(super) enum Reads {
 
 /// Returns whether a request is a multi-key read that runs as a transaction.
 #[inline]
-pub(super) fn is_isolated(state: &ServerState, command: &Command, word_count: usize) -> bool {
+pub(super) fn is_isolated(state: &ServerState, command: &Command, argument_count: usize) -> bool {
     command.reads_each()
-        && (3..=ATOMIC_ARGUMENT_COUNT_MAX).contains(&word_count)
+        && (3..=ATOMIC_ARGUMENT_COUNT_MAX).contains(&argument_count)
         && !state.is_replicated()
 }
 
@@ -47,13 +47,13 @@ impl Session {
         &mut self,
         state: &mut ServerState,
         command: Option<&Command>,
-        word_count: usize,
+        argument_count: usize,
     ) -> bool {
         if !matches!(self.reads, Reads::Collected(..)) {
             return false;
         }
         // A permission error could not be inserted between the replies of the transaction.
-        let joins = command.is_some_and(|command| is_isolated(state, command, word_count))
+        let joins = command.is_some_and(|command| is_isolated(state, command, argument_count))
             && self.client.user.is_free();
         if !joins {
             self.send_reads(state);
@@ -83,16 +83,16 @@ impl Session {
         let limit = state.settings.output_limit.min(state.settings.waiting_limit);
         let (bytes_max, protocol) = (VALUE_BYTES_MAX.min(limit / 2), self.client.protocol);
         let out = self.replies.buffer();
-        let before = out.len();
+        let reply_start = out.len();
         match state
             .core
             .attempt_atomic(AtomicRequest { command, words, protocol, permissions: None }, out)
         {
-            Some(_) if out.len() - before > bytes_max => {
-                out.truncate(before);
+            Some(_) if out.len() - reply_start > bytes_max => {
+                out.truncate(reply_start);
                 return false;
             }
-            Some(Done { hold, .. }) => self.end_local(state, before, ReplyPart::Reply, hold),
+            Some(Done { hold, .. }) => self.end_local(state, reply_start, ReplyPart::Reply, hold),
             None => {
                 let mut reads = Box::new(Transaction::of(command, words));
                 (reads.protocol, reads.declined_above) = (protocol, Some(bytes_max));

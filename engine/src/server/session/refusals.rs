@@ -15,22 +15,22 @@ impl Session {
     /// Returns the error for a request that this client may not send, independent of its user's
     /// permissions.
     #[inline]
-    pub(super) fn precheck(&self, command: &Command, word_count: usize) -> Option<Failure> {
+    pub(super) fn precheck(&self, command: &Command, argument_count: usize) -> Option<Failure> {
         if !self.client.is_authenticated && !command.has(Flag::NoAuth) {
             return Some(Failure::text("NOAUTH Authentication required."));
         }
         let has_keys = command.keys.first > 0 || matches!(command.run, Run::With | Run::Once);
-        if !has_keys && word_count > ARGUMENT_COUNT_MAX {
+        if !has_keys && argument_count > ARGUMENT_COUNT_MAX {
             let text =
                 format!("ERR a command without keys has at most {ARGUMENT_COUNT_MAX} arguments");
             return Some(Failure::text(text));
         }
-        if word_count > ATOMIC_ARGUMENT_COUNT_MAX
-            && let Some(failure) = check_word_count(command, word_count)
+        if argument_count > ATOMIC_ARGUMENT_COUNT_MAX
+            && let Some(failure) = check_argument_count(command, argument_count)
         {
             return Some(failure);
         }
-        if !command.takes(word_count) {
+        if !command.takes(argument_count) {
             return Some(Failure::Arity(command.name.to_owned()));
         }
         let is_disallowed =
@@ -67,7 +67,7 @@ impl Session {
             denied,
             context,
             Some(&*self.client.user),
-            self.client.address.in_redis(),
+            self.client.address.to_redis_format(),
             state.now,
         );
     }
@@ -86,14 +86,15 @@ impl Session {
 
 /// Returns an error if a command has more arguments than can be executed in one step.
 #[cold]
-fn check_word_count(command: &Command, word_count: usize) -> Option<Failure> {
-    let (what, max) = match command.run {
+fn check_argument_count(command: &Command, argument_count: usize) -> Option<Failure> {
+    let (subject, max) = match command.run {
         // The inner command of `With` and `Once` is checked once it has been parsed.
         Run::Each(_) | Run::With | Run::Once => return None,
         _ if command.group == "hash" => ("a hash command", HASH_ARGUMENT_COUNT_MAX),
         _ => ("an atomic command", ATOMIC_ARGUMENT_COUNT_MAX),
     };
-    (word_count > max).then(|| Failure::text(format!("ERR {what} has at most {max} arguments")))
+    (argument_count > max)
+        .then(|| Failure::text(format!("ERR {subject} has at most {max} arguments")))
 }
 
 /// Returns whether `name` starts a line of an HTTP request that a browser can send with a body.
@@ -109,13 +110,13 @@ fn unknown_command(arguments: &[&[u8]]) -> Failure {
             "ERR unknown command '{name}': GridKV supports strings and hashes, but no {family} (see engine/docs/clients.md)"
         ));
     }
-    let mut shown = String::new();
+    let mut preview = String::new();
     for argument in &arguments[1..] {
-        if shown.len() >= 128 {
+        if preview.len() >= 128 {
             break;
         }
-        let spare_bytes = 128 - shown.len();
-        shown.push_str(&format!("'{}' ", text(&argument[..argument.len().min(spare_bytes)])));
+        let spare_bytes = 128 - preview.len();
+        preview.push_str(&format!("'{}' ", text(&argument[..argument.len().min(spare_bytes)])));
     }
-    Failure::text(format!("ERR unknown command '{name}', with args beginning with: {shown}"))
+    Failure::text(format!("ERR unknown command '{name}', with args beginning with: {preview}"))
 }

@@ -66,12 +66,12 @@ impl Session {
         if request_bytes < TIMED_REQUEST_BYTES && command.has(Flag::Fast) {
             return self.run(state, header, arguments);
         }
-        let before = Instant::now();
+        let start = Instant::now();
         self.run(state, header, arguments);
-        let took = before.elapsed();
+        let took = start.elapsed();
         state.core.effort().add_time(took);
-        state.timings.note_command(command.name, took);
-        state.note_time(took, arguments, &self.client);
+        state.timings.record_command(command.name, took);
+        state.log_if_slow(took, arguments, &self.client);
     }
 
     /// Dispatches a request by the kind of its command.
@@ -104,16 +104,17 @@ impl Session {
     }
 
     /// Reserves a slot for a deferred reply to the current request, which arrives in `part_count`
-    /// parts. `words` are the arguments of the request or of one of its parts.
+    /// parts. `args` are the arguments of the request or of one of its parts.
     pub(super) fn wait(
         &mut self,
         state: &mut ServerState,
         gather: Gather,
         part_count: u32,
-        words: &[&[u8]],
+        args: &[&[u8]],
     ) -> ReplySlot {
-        let (protocol, begun) = (self.client.protocol, state.latencies.later(words));
-        let sequence = self.replies.wait(gather, protocol, part_count, self.is_mute(), begun);
+        let (protocol, request_start) = (self.client.protocol, state.latencies.defer_reply(args));
+        let sequence =
+            self.replies.wait(gather, protocol, part_count, self.is_mute(), request_start);
         self.reply_slot(sequence)
     }
 
@@ -121,9 +122,9 @@ impl Session {
     pub(super) fn wait_with_barrier(
         &mut self,
         state: &mut ServerState,
-        words: &[&[u8]],
+        args: &[&[u8]],
     ) -> ReplySlot {
-        let reply_slot = self.wait(state, Gather::One, 1, words);
+        let reply_slot = self.wait(state, Gather::One, 1, args);
         self.barrier = Some(reply_slot.sequence);
         reply_slot
     }
@@ -136,7 +137,7 @@ impl Session {
     #[inline]
     pub(super) const fn header(&self, command: &'static Command, token: Token) -> RequestHeader {
         let writer = match &self.client.tracking {
-            Some(tracking) if tracking.skips_own => self.client.id,
+            Some(tracking) if tracking.skips_own_writes => self.client.id,
             _ => 0,
         };
         RequestHeader {
@@ -170,7 +171,7 @@ impl Session {
             protocol,
             client_id: self.client.id,
             client: self.client.caller(state.owner(&self.client.user)),
-            handle: Handle::of_command(&state.node).at_level(self.client.level),
+            handle: Handle::for_command(&state.node).at_level(self.client.level),
             out: Rc::default(),
             pieces: Rc::default(),
         };
@@ -199,12 +200,12 @@ impl Session {
         run: impl FnOnce(&mut SessionCall<'_, '_>) -> Result<(), Failure>,
     ) {
         let out = self.replies.buffer();
-        let before = out.len();
+        let start = out.len();
         let reply = Reply::new(out, self.client.protocol);
         let call = &mut SessionCall { client: &mut self.client, state, arguments, reply };
         if let Err(failure) = run(call) {
             let out = self.replies.buffer();
-            out.truncate(before);
+            out.truncate(start);
             if failure == Failure::WrongPassword {
                 return self.refuse_later(state, &failure);
             }
@@ -212,7 +213,7 @@ impl Session {
             Reply::new(out, self.client.protocol).error(failure);
         }
         if self.is_mute() {
-            self.replies.buffer().truncate(before);
+            self.replies.buffer().truncate(start);
         }
     }
 
@@ -221,11 +222,11 @@ impl Session {
     fn run_key(&mut self, state: &mut ServerState, header: RequestHeader, arguments: &[&[u8]]) {
         let reply_slot = self.reply_slot(self.replies.next_sequence());
         let out = self.replies.buffer();
-        let before = out.len();
+        let start = out.len();
         if let Some(Done { result, hold }) =
             state.core.run(header, arguments, ReplyTo::Client(reply_slot), out)
         {
-            return self.end_local(state, before, result, hold);
+            return self.end_local(state, start, result, hold);
         }
         state.counters.forwarded += u64::from(!state.core.shards.owns(header.token));
         let reserved = self.wait(state, header.command.gather_of(arguments), 1, arguments);
@@ -250,36 +251,38 @@ impl Session {
         match state.core.run(header, arguments, reply_to, &mut out) {
             None => state.counters.forwarded += u64::from(!state.core.shards.owns(header.token)),
             Some(Done { result, hold: None }) => {
-                if let Some((begun, reply_bytes)) = self.replies.deliver(sequence, result, &out) {
-                    state.complete(begun, reply_bytes, &self.client);
+                if let Some((request_start, reply_bytes)) =
+                    self.replies.deliver(sequence, result, &out)
+                {
+                    state.complete(request_start, reply_bytes, &self.client);
                 }
             }
             Some(done) => state.core.reply_when_durable(reply_to, &done, &out),
         }
     }
 
-    /// Completes the reply of a part that ran on this core. The reply starts at offset `before` in
+    /// Completes the reply of a part that ran on this core. The reply starts at offset `start` in
     /// the buffer.
     #[inline]
     pub(super) fn end_local(
         &mut self,
         state: &mut ServerState,
-        before: usize,
+        start: usize,
         part: ReplyPart,
         hold: Option<DurablePoint>,
     ) {
         if part == ReplyPart::Failed {
             let out = self.replies.buffer();
-            state.counters.errors.count(&out[before..]);
-            let failure = text(&out[before..]);
-            out.truncate(before);
+            state.counters.errors.count(&out[start..]);
+            let failure = text(&out[start..]);
+            out.truncate(start);
             Reply::new(out, self.client.protocol).error(failure);
         }
         if self.is_mute() {
-            self.replies.buffer().truncate(before);
+            self.replies.buffer().truncate(start);
         }
         if let Some(hold) = hold {
-            self.replies.hold(before, hold, state.latencies.held());
+            self.replies.hold(start, hold, state.latencies.held());
         }
     }
 
@@ -371,11 +374,11 @@ impl Session {
                 // The first key is always processed, because the caller has already checked the
                 // limits.
                 let core = state.core.shards.core_of(token);
-                let is_over = bytes >= STEP_BYTES_MAX
+                let must_yield = bytes >= STEP_BYTES_MAX
                     || state.core.effort().is_spent()
                     || state.is_full()
                     || !state.core.has_capacity_for(core);
-                if next > 0 && (is_over || (sequence.is_none() && self.is_full(state))) {
+                if next > 0 && (must_yield || (sequence.is_none() && self.is_full(state))) {
                     return next;
                 }
                 next += part.len();

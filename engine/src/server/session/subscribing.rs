@@ -48,7 +48,7 @@ impl Session {
         let mut replies = Vec::new();
         let subscribed = words[1..].iter().try_for_each(|name| {
             Feed::subscribe(state, &self.client, self.connection, kind, name)?;
-            self.note_subscription(state, command, kind, Some(name), &mut replies);
+            self.confirm_subscription(state, command, kind, Some(name), &mut replies);
             Ok(())
         });
         // In a cluster, an empty deferred reply holds back the confirmations until the other nodes
@@ -80,18 +80,18 @@ impl Session {
         };
         let mut replies = Vec::new();
         if names.is_empty() {
-            self.note_subscription(state, command, kind, None, &mut replies);
+            self.confirm_subscription(state, command, kind, None, &mut replies);
         }
         for name in names {
             state.feed.unsubscribe(self.client.id, kind, &name);
-            self.note_subscription(state, command, kind, Some(&name), &mut replies);
+            self.confirm_subscription(state, command, kind, Some(&name), &mut replies);
         }
         self.replies.buffer().extend(replies);
     }
 
     /// Writes the confirmation of a subscription change, with the number of subscriptions. It is
     /// sent even after `CLIENT REPLY OFF`.
-    fn note_subscription(
+    fn confirm_subscription(
         &mut self,
         state: &ServerState,
         command: &Command,
@@ -191,7 +191,7 @@ impl Session {
             Mode::OptIn => tracking.is_exception || self.is_in_steps,
             Mode::OptOut => !tracking.is_exception || self.is_in_steps,
         };
-        let mut note = |command: &Command, words: &[&[u8]]| {
+        let mut track_reads = |command: &Command, words: &[&[u8]]| {
             is_cached |= command.name == "client|caching" && tracking.mode == Mode::OptIn;
             if is_cached && (command.has(Flag::ReadOnly) || command.is_script()) {
                 command.keys_of(words).iter().for_each(|key| state.feed.trackers.on_read(id, key));
@@ -199,19 +199,21 @@ impl Session {
         };
         match self.client.multi.as_ref().map(|multi| &multi.transaction) {
             None if matches!(command.run, Run::Once) => {
-                self.parse_once(words).into_iter().for_each(|(_, inner, words)| note(inner, words));
+                self.parse_once(words)
+                    .into_iter()
+                    .for_each(|(_, inner, words)| track_reads(inner, words));
             }
-            None => note(command, words),
+            None => track_reads(command, words),
             Some(queued) if matches!(command.run, Run::Exec) => {
                 (0..queued.request_count())
-                    .for_each(|at| note(queued.command(at), &queued.words(at)));
+                    .for_each(|at| track_reads(queued.command(at), &queued.words(at)));
             }
             Some(_) => {}
         }
         // Completing a transaction may run the writes of other clients, which must not be
         // attributed to this one.
-        let is_own = matches!(command.run, Run::Key(_) | Run::Each(_) | Run::Once);
-        state.core.shards.changed().set_writer(if is_own { header.writer } else { 0 });
+        let is_direct_write = matches!(command.run, Run::Key(_) | Run::Each(_) | Run::Once);
+        state.core.shards.changed().set_writer(if is_direct_write { header.writer } else { 0 });
         self.admit(state, header, command, words, request_bytes);
         state.core.shards.changed().set_writer(0);
     }

@@ -42,7 +42,7 @@ pub(super) struct Steps {
 
 impl Steps {
     pub(super) fn new(state: &ServerState, bytes: Vec<u8>, level: Level) -> Self {
-        let weight = state.kept.all.charge(bytes.len());
+        let weight = state.client_memory.all.charge(bytes.len());
         Self { bytes, at: 0, level, _weight: weight }
     }
 }
@@ -135,9 +135,9 @@ impl Session {
         if !multi.is_broken {
             multi.key_count += command.keys_of(words).len().max(1);
             let refusal = match multi.share.add(bytes) {
-                Err(who) => {
-                    Some(format!("ERR too many bytes are queued for EXEC for {who} (input_limit)"))
-                }
+                Err(holder) => Some(format!(
+                    "ERR too many bytes are queued for EXEC for {holder} (input_limit)"
+                )),
                 Ok(()) => (multi.key_count > MULTI_KEY_COUNT_MAX).then(|| {
                     format!("ERR a transaction has at most {MULTI_KEY_COUNT_MAX} requests or keys")
                 }),
@@ -208,14 +208,14 @@ impl Session {
             AtomicRequest { command, words, protocol, permissions: permissions.as_deref() };
         state.core.shards.changed().set_writer(self.header(command, Token::MIN).writer);
         let out = self.replies.buffer();
-        let before = out.len();
+        let reply_start = out.len();
         let done = state.core.attempt_atomic(request, out);
         state.core.shards.changed().set_writer(0);
         if let Some(Done { hold, .. }) = done {
-            let reply_len = state.publish_attached(&mut self.publisher, &out[before..]).len();
-            out.truncate(before + reply_len);
-            state.counters.errors.count_reply(&out[before..]);
-            return self.end_local(state, before, ReplyPart::Reply, hold);
+            let reply_len = state.publish_attached(&mut self.publisher, &out[reply_start..]).len();
+            out.truncate(reply_start + reply_len);
+            state.counters.errors.count_reply(&out[reply_start..]);
+            return self.end_local(state, reply_start, ReplyPart::Reply, hold);
         }
         let mut transaction = Transaction::of(command, words);
         (transaction.permissions, transaction.protocol) = (permissions, protocol);
@@ -246,15 +246,15 @@ impl Session {
         };
         let result = state.publish_attached(&mut self.publisher, &result);
         state.counters.errors.count_reply(result);
-        let before = self.replies.buffer().len();
+        let reply_start = self.replies.buffer().len();
         self.replies.buffer().extend_from_slice(result);
-        self.end_local(state, before, ReplyPart::Reply, hold);
+        self.end_local(state, reply_start, ReplyPart::Reply, hold);
     }
 
     /// Runs the keyless requests of a transaction within one event loop iteration. Slow requests
     /// beyond the CPU time budget get an error.
     fn run_keyless(&mut self, state: &mut ServerState, transaction: &mut Transaction) {
-        let (mut deadline, mut is_late) = (None, false);
+        let (mut deadline, mut is_over_budget) = (None, false);
         for index in 0..transaction.request_count() {
             let command = transaction.command(index);
             if command.keys.first > 0
@@ -263,19 +263,19 @@ impl Session {
             {
                 continue;
             }
-            let before = self.replies.buffer().len();
+            let reply_start = self.replies.buffer().len();
             // Reading this clock is a system call, which costs more than a fast request.
-            if !command.has(Flag::Fast) && !is_late {
-                let taken = state.core.effort().clock().cpu_time();
-                is_late = taken > *deadline.get_or_insert(taken + KEYLESS_TIME_MAX);
+            if !command.has(Flag::Fast) && !is_over_budget {
+                let cpu_used = state.core.effort().clock().cpu_time();
+                is_over_budget = cpu_used > *deadline.get_or_insert(cpu_used + KEYLESS_TIME_MAX);
             }
-            if is_late && !command.has(Flag::Fast) {
+            if is_over_budget && !command.has(Flag::Fast) {
                 let text = "ERR not run: the keyless commands of this transaction take too long";
                 Reply::new(self.replies.buffer(), self.client.protocol).error(text);
             } else {
                 self.run(state, self.header(command, Token::MIN), &transaction.words(index));
             }
-            let reply = self.replies.buffer().split_off(before);
+            let reply = self.replies.buffer().split_off(reply_start);
             transaction.set_reply(index, reply);
         }
     }

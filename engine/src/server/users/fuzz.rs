@@ -5,16 +5,16 @@ use super::Users;
 /// An ACL file is either rejected or yields users that survive a save and reload unchanged.
 #[test]
 fn fuzz_files_of_users_are_refused_or_kept() {
-    let place = tempfile::tempdir().unwrap();
-    let file = place.path().join("users.acl");
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = temp_dir.path().join("users.acl");
     bolero::check!().with_iterations(2_000).for_each(|bytes: &[u8]| {
         std::fs::write(&file, [b"user ", bytes].concat()).unwrap();
         let Ok(users) = Users::new("", Some(&file)) else { return };
-        let shown =
+        let snapshot =
             || users.all().iter().map(|it| (it.name.clone(), it.describe())).collect::<Vec<_>>();
-        let before = shown();
+        let before = snapshot();
         users.save().unwrap();
         users.load().unwrap();
-        assert_eq!(shown(), before);
+        assert_eq!(snapshot(), before);
     });
 }

@@ -38,7 +38,7 @@ pub(crate) struct Users {
 }
 
 /// Returns the digest of the configured password, or `None` if no password is required.
-fn configured(password: &str) -> Option<PasswordDigest> {
+fn configured_digest(password: &str) -> Option<PasswordDigest> {
     (!password.is_empty()).then(|| password_digest(password.as_bytes()))
 }
 
@@ -59,7 +59,7 @@ impl Users {
     ///
     /// Returns a message if the file cannot be read or is invalid.
     pub(crate) fn new(password: &str, file: Option<&Path>) -> Result<Self, String> {
-        let password = configured(password);
+        let password = configured_digest(password);
         let users = match file {
             Some(file) => read(file, password)?,
             None => BTreeMap::from([(DEFAULT.to_owned(), Arc::new(User::first(password)))]),
@@ -96,8 +96,8 @@ impl Users {
         let user = self.get(&text(name));
         // An unknown name must take as long to check as a known one.
         let nobody = User::new("");
-        let is_right = user.as_deref().unwrap_or(&nobody).accepts(password);
-        user.filter(|_| is_right)
+        let is_valid = user.as_deref().unwrap_or(&nobody).accepts(password);
+        user.filter(|_| is_valid)
     }
 
     /// Creates or modifies a user. Either all rules are applied or none.
@@ -124,9 +124,9 @@ impl Users {
     /// Sets the configured password and the default user's password. An empty string means that no
     /// password is required.
     pub(crate) fn set_password(&self, password: &str) {
-        let password = configured(password);
-        let mut kept = self.password.lock().unwrap_or_else(PoisonError::into_inner);
-        *kept = password;
+        let password = configured_digest(password);
+        let mut stored = self.password.lock().unwrap_or_else(PoisonError::into_inner);
+        *stored = password;
         let mut users = self.users.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(user) = users.get_mut(DEFAULT) {
             Arc::make_mut(user).set_password(password);
@@ -150,8 +150,8 @@ impl Users {
         // Hold the lock until the users are replaced, so that a concurrent password change is not
         // lost.
         let password = self.password.lock().unwrap_or_else(PoisonError::into_inner);
-        let found = read(self.file()?, *password)?;
-        *self.users.write().unwrap_or_else(PoisonError::into_inner) = found;
+        let loaded = read(self.file()?, *password)?;
+        *self.users.write().unwrap_or_else(PoisonError::into_inner) = loaded;
         self.version.fetch_add(1, Ordering::Release);
         Ok(())
     }
@@ -170,7 +170,7 @@ impl Users {
         // complete new one.
         let write = || {
             // Keep the permissions of the old file, because it contains password digests.
-            let mode = std::fs::metadata(file).map_or(0o600, |known| known.permissions().mode());
+            let mode = std::fs::metadata(file).map_or(0o600, |old| old.permissions().mode());
             let options =
                 OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new);
             let mut written: File = options?;
@@ -183,8 +183,8 @@ impl Users {
     }
 
     fn file(&self) -> Result<&Path, String> {
-        let none = "This node is not configured to use an ACL file (option acl_file)";
-        self.file.as_deref().ok_or_else(|| none.to_owned())
+        let message = "This node is not configured to use an ACL file (option acl_file)";
+        self.file.as_deref().ok_or_else(|| message.to_owned())
     }
 }
 
@@ -197,22 +197,22 @@ fn read(
         .map_err(|error| format!("cannot read {}: {error}", file.display()))?;
     let mut users = BTreeMap::new();
     for (number, line) in (1..).zip(lines.lines()) {
-        let wrong = |problem: &str| format!("{}, line {number}: {problem}", file.display());
+        let line_error = |problem: &str| format!("{}, line {number}: {problem}", file.display());
         // Non-ASCII whitespace may be part of a pattern.
-        let mut words = line.split_ascii_whitespace();
-        match words.next() {
+        let mut tokens = line.split_ascii_whitespace();
+        match tokens.next() {
             None => continue,
-            Some(word) if word.starts_with('#') => continue,
+            Some(token) if token.starts_with('#') => continue,
             Some("user") => {}
-            Some(_) => return Err(wrong("expected `user NAME RULE ...`")),
+            Some(_) => return Err(line_error("expected `user NAME RULE ...`")),
         }
-        let name = words.next().ok_or_else(|| wrong("expected a user name"))?;
+        let name = tokens.next().ok_or_else(|| line_error("expected a user name"))?;
         let mut user = User::new(name);
-        for rule in &group(words).map_err(|problem| wrong(&problem))? {
-            user.apply(rule).map_err(|problem| wrong(&format!("{rule}: {problem}")))?;
+        for rule in &group(tokens).map_err(|problem| line_error(&problem))? {
+            user.apply(rule).map_err(|problem| line_error(&format!("{rule}: {problem}")))?;
         }
         if users.insert(name.to_owned(), user).is_some() {
-            return Err(wrong(&format!("duplicate user {name}")));
+            return Err(line_error(&format!("duplicate user {name}")));
         }
     }
     warn_of_foreign_rules(users.values());
@@ -242,12 +242,12 @@ mod tests {
     /// Generates rules of every kind, containing arbitrary text.
     fn any_rule() -> impl Strategy<Value = String> {
         let signs = ["~", "%R~", "%W~", "%RW~", "&", "+", "-", ">", "<", "#", "!", "+@", "-@", ""];
-        let words =
+        let tokens =
             ["get", "set", "config|get", "config", "read", "all", "on", "nopass", "resetkeys"];
-        let known = (select(signs.to_vec()), select(words.to_vec()));
+        let old = (select(signs.to_vec()), select(tokens.to_vec()));
         prop_oneof![
             "\\(((~|\\+get|-json\\.|&)[a() ]{0,2} ){0,3}\\)",
-            known.prop_map(|(sign, word)| format!("{sign}{word}")),
+            old.prop_map(|(sign, token)| format!("{sign}{token}")),
             (select(signs.to_vec()), any::<String>())
                 .prop_map(|(sign, text)| sign.to_owned() + &text),
             (select(signs.to_vec()), "[#~* \n\r\t\u{b}\u{c}\u{85}\u{a0}a%]{0,6}")
@@ -261,8 +261,8 @@ mod tests {
         fn saved_users_reload_unchanged(
             all in vec((any_name(), vec(any_rule(), 0..8)), 1..5)
         ) {
-            let place = tempfile::tempdir().unwrap();
-            let file = place.path().join("users.acl");
+            let temp_dir = tempfile::tempdir().unwrap();
+            let file = temp_dir.path().join("users.acl");
             std::fs::write(&file, "").unwrap();
             let users = Users::new("", Some(&file)).unwrap();
             for (name, rules) in &all {
@@ -270,17 +270,17 @@ mod tests {
                     let _ = users.set(name, &[rule]);
                 }
             }
-            let shown = || users.all().iter().map(|it| (it.name.clone(), it.describe())).collect::<Vec<_>>();
+            let snapshot = || users.all().iter().map(|it| (it.name.clone(), it.describe())).collect::<Vec<_>>();
             let allowed = || {
                 let permissions = |user: &Arc<User>| {
                     gridkv_core::commands::table::all().iter().map(|it| user.check(it, &[]).is_ok()).collect()
                 };
                 users.all().iter().map(permissions).collect::<Vec<Vec<bool>>>()
             };
-            let before = (shown(), allowed());
+            let before = (snapshot(), allowed());
             users.save().unwrap();
             users.load().unwrap();
-            assert_eq!((shown(), allowed()), before);
+            assert_eq!((snapshot(), allowed()), before);
         }
     }
 }

@@ -55,14 +55,14 @@ struct RefusalLog {
 /// The refusals of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
-    known: Mutex<RefusalLog>,
+    state: Mutex<RefusalLog>,
     /// Indexed by position in [`Reason::ALL`].
     counts: [AtomicU64; Reason::ALL.len()],
 }
 
 impl Refusals {
-    fn known(&self) -> MutexGuard<'_, RefusalLog> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, RefusalLog> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records and counts a refusal. `user` is `None` if the user does not exist.
@@ -76,15 +76,15 @@ impl Refusals {
     ) {
         self.counts[denied.reason as usize].fetch_add(1, Ordering::Relaxed);
         let user = user.map_or(UNKNOWN_USER, |user| &user.name);
-        let mut known = self.known();
-        known.log(&denied, user, &client, now);
-        known.keep(denied, context, user, client);
+        let mut state = self.state();
+        state.log(&denied, user, &client, now);
+        state.add_entry(denied, context, user, client);
     }
 
     /// Logs the suppressed refusals whose interval has elapsed. Called on every tick.
     pub(crate) fn tick(&self, now: Instant) {
-        let mut known = self.known();
-        known.unlogged.retain(|(user, reason), unlogged| {
+        let mut state = self.state();
+        state.unlogged.retain(|(user, reason), unlogged| {
             if now.saturating_duration_since(unlogged.logged_at) < LOG_INTERVAL {
                 return true;
             }
@@ -105,11 +105,11 @@ impl Refusals {
 
     /// Returns the most recent refusals, newest first.
     pub(crate) fn latest(&self, count: usize) -> Vec<Refusal> {
-        self.known().entries.iter().take(count).cloned().collect()
+        self.state().entries.iter().take(count).cloned().collect()
     }
 
     pub(crate) fn clear(&self) {
-        self.known().entries.clear();
+        self.state().entries.clear();
     }
 }
 
@@ -128,15 +128,15 @@ impl RefusalLog {
     }
 
     /// Adds a refusal to `ACL LOG`, merging it with an identical entry.
-    fn keep(&mut self, denied: Denied, context: &'static str, user: &str, client: String) {
+    fn add_entry(&mut self, denied: Denied, context: &'static str, user: &str, client: String) {
         let now = crate::runtime::clock::wall_time().as_millis();
         let is_same =
             |it: &Refusal| it.denied == denied && it.context == context && it.user.as_str() == user;
-        if let Some(place) = self.entries.iter().position(is_same) {
-            let mut known = self.entries.remove(place).expect("the entry is in the log");
-            known.count += 1;
-            (known.last_millis, known.client) = (now, client);
-            return self.entries.push_front(known);
+        if let Some(index) = self.entries.iter().position(is_same) {
+            let mut state = self.entries.remove(index).expect("the entry is in the log");
+            state.count += 1;
+            (state.last_millis, state.client) = (now, client);
+            return self.entries.push_front(state);
         }
         self.entries.truncate(REFUSAL_COUNT_MAX - 1);
         let (id, user, count) = (self.next_id, user.to_owned(), 1);
@@ -156,8 +156,8 @@ mod tests {
     fn refusals_are_counted_and_bounded() {
         let (refusals, user, now) = (Refusals::default(), User::new("app"), Instant::now());
         let unlogged = |refusals: &Refusals| {
-            let known = refusals.known();
-            known.unlogged.values().map(|it| it.count).collect::<Vec<_>>()
+            let state = refusals.state();
+            state.unlogged.values().map(|it| it.count).collect::<Vec<_>>()
         };
         for number in 0..1_000 {
             let key = format!("{number}{}", "k".repeat(1_000));

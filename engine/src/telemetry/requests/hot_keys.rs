@@ -29,7 +29,7 @@ const LARGE_BYTES_MIN: usize = 1 << 10;
 
 /// A key and its sample count.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Counted {
+struct KeyCount {
     token: Token,
     key: Vec<u8>,
     count: u32,
@@ -40,25 +40,26 @@ struct Counted {
 /// The Space-Saving summary of one window.
 #[derive(Debug, Default)]
 struct Summary {
-    keys: Vec<Counted>,
-    lasted: Duration,
+    keys: Vec<KeyCount>,
+    elapsed: Duration,
 }
 
 impl Summary {
     fn count(&mut self, token: Token, key: &[u8]) {
-        if let Some(known) = self.keys.iter_mut().find(|it| it.token == token && it.key == key) {
-            known.count += 1;
+        if let Some(tracked) = self.keys.iter_mut().find(|it| it.token == token && it.key == key) {
+            tracked.count += 1;
         } else if self.keys.len() < KEY_COUNT {
-            self.keys.push(Counted { token, key: key.to_vec(), count: 1, error: 0 });
+            self.keys.push(KeyCount { token, key: key.to_vec(), count: 1, error: 0 });
         } else {
-            let least = self
+            let smallest = self
                 .keys
                 .iter_mut()
                 .min_by_key(|it| it.count)
                 .expect("the list of hot keys is full");
-            (least.token, least.error, least.count) = (token, least.count, least.count + 1);
-            least.key.clear();
-            least.key.extend_from_slice(key);
+            (smallest.token, smallest.error, smallest.count) =
+                (token, smallest.count, smallest.count + 1);
+            smallest.key.clear();
+            smallest.key.extend_from_slice(key);
         }
     }
 }
@@ -76,8 +77,8 @@ pub(crate) struct HotKeys {
     /// Number of requests to skip before the next sample.
     skip: u32,
     random: fastrand::Rng,
-    present: Summary,
-    before: Summary,
+    current: Summary,
+    previous: Summary,
     started_at: Instant,
     /// Keys, each with the size in bytes of its largest request or reply.
     large: Vec<(Vec<u8>, usize)>,
@@ -90,8 +91,8 @@ impl HotKeys {
         Self {
             skip: 0,
             random: fastrand::Rng::new(),
-            present: Summary::default(),
-            before: Summary::default(),
+            current: Summary::default(),
+            previous: Summary::default(),
             started_at: now,
             large: Vec::new(),
             large_min: LARGE_BYTES_MIN,
@@ -100,23 +101,23 @@ impl HotKeys {
 
     /// Records a request for a key. `bytes` is the size of the request or its reply.
     #[inline]
-    pub(crate) fn note(&mut self, token: Token, key: &[u8], bytes: usize) {
-        if self.is_due() {
-            self.present.count(token, key);
+    pub(crate) fn record(&mut self, token: Token, key: &[u8], bytes: usize) {
+        if self.should_sample() {
+            self.current.count(token, key);
         }
         if self.is_large(bytes) {
-            self.note_large(key, bytes);
+            self.record_large(key, bytes);
         }
     }
 
     /// Records an already sampled request that represents `count` requests.
-    pub(crate) fn note_sample(&mut self, token: Token, key: &[u8], count: u32) {
-        (0..count / SAMPLED_ONE_IN).for_each(|_| self.present.count(token, key));
+    pub(crate) fn record_sample(&mut self, token: Token, key: &[u8], count: u32) {
+        (0..count / SAMPLED_ONE_IN).for_each(|_| self.current.count(token, key));
     }
 
     /// Returns true if the next request should be sampled.
     #[inline]
-    fn is_due(&mut self) -> bool {
+    fn should_sample(&mut self) -> bool {
         if self.skip > 0 {
             self.skip -= 1;
             return false;
@@ -127,26 +128,26 @@ impl HotKeys {
 
     /// Starts a new summary if the window has elapsed. Called on every tick.
     pub(crate) fn tick(&mut self, now: Instant) {
-        let lasted = now.saturating_duration_since(self.started_at);
-        if lasted >= WINDOW {
-            self.before = std::mem::take(&mut self.present);
-            self.before.lasted = lasted;
+        let elapsed = now.saturating_duration_since(self.started_at);
+        if elapsed >= WINDOW {
+            self.previous = std::mem::take(&mut self.current);
+            self.previous.elapsed = elapsed;
             self.started_at = now;
         }
     }
 
     /// Returns the hottest keys in descending order.
     pub(crate) fn hot(&self, now: Instant) -> Vec<HotKey> {
-        let lasted = now.saturating_duration_since(self.started_at) + self.before.lasted;
-        let seconds = lasted.as_secs_f64().max(0.1);
+        let elapsed = now.saturating_duration_since(self.started_at) + self.previous.elapsed;
+        let seconds = elapsed.as_secs_f64().max(0.1);
         let mut hot: Vec<HotKey> = Vec::new();
-        let known = self.present.keys.iter().chain(&self.before.keys);
-        for Counted { key, count, error, .. } in
-            known.filter(|it| it.count - it.error >= SAMPLES_MIN)
+        let tracked = self.current.keys.iter().chain(&self.previous.keys);
+        for KeyCount { key, count, error, .. } in
+            tracked.filter(|it| it.count - it.error >= SAMPLES_MIN)
         {
             let per_second = f64::from(count - error) * f64::from(SAMPLED_ONE_IN) / seconds;
             match hot.iter_mut().find(|it| it.key == *key) {
-                Some(known) => known.per_second += per_second,
+                Some(tracked) => tracked.per_second += per_second,
                 None => hot.push(HotKey { key: key.clone(), per_second }),
             }
         }
@@ -162,18 +163,18 @@ impl HotKeys {
 
     /// Records a large request or reply of `bytes` bytes for a key.
     #[cold]
-    pub(crate) fn note_large(&mut self, key: &[u8], bytes: usize) {
-        match self.large.iter_mut().find(|(known, _)| known == key) {
-            Some((_, most)) if *most >= bytes => return,
-            Some((_, most)) => *most = bytes,
+    pub(crate) fn record_large(&mut self, key: &[u8], bytes: usize) {
+        match self.large.iter_mut().find(|(tracked, _)| tracked == key) {
+            Some((_, largest)) if *largest >= bytes => return,
+            Some((_, largest)) => *largest = bytes,
             None => self.large.push((key.to_vec(), bytes)),
         }
         self.large.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
         self.large.truncate(LARGE_COUNT);
-        if let [.., (_, least)] = self.large[..]
+        if let [.., (_, smallest)] = self.large[..]
             && self.large.len() == LARGE_COUNT
         {
-            self.large_min = least + 1;
+            self.large_min = smallest + 1;
         }
     }
 
@@ -183,8 +184,8 @@ impl HotKeys {
     }
 
     /// Removes large keys that no longer exist, so that others can take their place.
-    pub(crate) fn forget_large(&mut self, is_gone: impl Fn(&[u8]) -> bool) {
-        self.large.retain(|(key, _)| !is_gone(key));
+    pub(crate) fn remove_large(&mut self, is_deleted: impl Fn(&[u8]) -> bool) {
+        self.large.retain(|(key, _)| !is_deleted(key));
         if self.large.len() < LARGE_COUNT {
             self.large_min = LARGE_BYTES_MIN;
         }
@@ -202,17 +203,17 @@ mod tests {
         let start = Instant::now();
         let (mut hot, tokens) = (HotKeys::new(start), TokenKey::new([7; 16]));
         let mut random = fastrand::Rng::with_seed(7);
-        let mut ask = |hot: &mut HotKeys, request_count: u32| {
+        let mut send_requests = |hot: &mut HotKeys, request_count: u32| {
             for number in 0..request_count {
                 // One request in ten is for the same key.
                 let key =
                     if number % 10 == 0 { "hot".to_owned() } else { random.u64(..).to_string() };
-                hot.note(tokens.token(key.as_bytes()), key.as_bytes(), 0);
+                hot.record(tokens.token(key.as_bytes()), key.as_bytes(), 0);
             }
         };
-        ask(&mut hot, 500_000);
+        send_requests(&mut hot, 500_000);
         hot.tick(start + WINDOW);
-        ask(&mut hot, 500_000);
+        send_requests(&mut hot, 500_000);
         let found = hot.hot(start + 2 * WINDOW);
         assert_eq!(found[0].key, b"hot");
         assert!((8_000.0..14_000.0).contains(&found[0].per_second), "{:?}", found[0]);
@@ -228,13 +229,13 @@ mod tests {
         assert!(!keys.is_large(100));
         for bytes in (2_000..2_200).chain([5_000, 4_000, 5_000]) {
             if keys.is_large(bytes) {
-                keys.note_large(bytes.to_string().as_bytes(), bytes);
+                keys.record_large(bytes.to_string().as_bytes(), bytes);
             }
         }
         assert_eq!(keys.large().len(), LARGE_COUNT);
         assert_eq!(keys.large()[0], (b"5000".to_vec(), 5_000));
         assert!(!keys.is_large(2_100));
-        keys.forget_large(|key| key == b"5000");
+        keys.remove_large(|key| key == b"5000");
         assert_eq!(keys.large()[0].1, 4_000);
         assert!(keys.is_large(1_500));
     }

@@ -25,7 +25,7 @@ const NANOS_MAX: u64 = 100_000_000_000;
 const DIGITS: u8 = 2;
 
 /// Number of key bytes retained for the slow log while a request waits.
-const KEY_BYTES_KEPT: usize = 32;
+const KEY_PREFIX_BYTES: usize = 32;
 
 /// Sizes are bucketed by their bit length.
 const SIZE_COUNT: usize = 33;
@@ -36,13 +36,13 @@ pub(crate) struct RequestStart {
     /// `None` for all but the first part of a request that was split.
     pub(crate) command: Option<&'static Command>,
     pub(crate) at: Instant,
-    key: SmallVec<[u8; KEY_BYTES_KEPT]>,
+    key: SmallVec<[u8; KEY_PREFIX_BYTES]>,
     key_len: usize,
 }
 
 impl RequestStart {
     /// Returns the key, unless it was truncated.
-    pub(crate) fn whole_key(&self) -> Option<&[u8]> {
+    pub(crate) fn full_key(&self) -> Option<&[u8]> {
         (self.key_len > 0 && self.key_len == self.key.len()).then_some(&self.key[..])
     }
 
@@ -50,8 +50,8 @@ impl RequestStart {
     pub(crate) fn key(&self) -> Vec<u8> {
         let mut key = self.key.to_vec();
         if self.key_len > key.len() {
-            let more = self.key_len - key.len();
-            key.extend_from_slice(format!("... ({more} more bytes)").as_bytes());
+            let omitted = self.key_len - key.len();
+            key.extend_from_slice(format!("... ({omitted} more bytes)").as_bytes());
         }
         key
     }
@@ -61,7 +61,7 @@ impl RequestStart {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HeldRequests {
     /// The index of their command in the command table.
-    place: Option<usize>,
+    index: Option<usize>,
     /// The start of the iteration that read them.
     pub(crate) at: Instant,
 }
@@ -118,7 +118,7 @@ impl Sizes {
     }
 
     fn add(&mut self, other: &Self) {
-        self.counts.iter_mut().zip(&other.counts).for_each(|(own, others)| *own += others);
+        self.counts.iter_mut().zip(&other.counts).for_each(|(ours, theirs)| *ours += theirs);
         self.bytes += other.bytes;
     }
 }
@@ -136,10 +136,10 @@ impl RequestStats {
     /// Adds the statistics of another core.
     pub(crate) fn add(&mut self, other: &Self) {
         self.commands.resize(all().len(), None);
-        for (own, others) in self.commands.iter_mut().zip(&other.commands) {
-            match (own.as_deref_mut(), others) {
-                (Some(own), Some(others)) => own.add(others),
-                (None, Some(others)) => *own = Some(others.clone()),
+        for (ours, theirs) in self.commands.iter_mut().zip(&other.commands) {
+            match (ours.as_deref_mut(), theirs) {
+                (Some(ours), Some(theirs)) => ours.add(theirs),
+                (None, Some(theirs)) => *ours = Some(theirs.clone()),
                 (_, None) => {}
             }
         }
@@ -149,20 +149,20 @@ impl RequestStats {
 
     /// Iterates over the commands that had requests, in name order.
     pub(crate) fn commands(&self) -> impl Iterator<Item = (&'static Command, &CommandLatency)> {
-        let known = self.commands.iter().enumerate();
-        known.filter_map(|(place, times)| Some((&all()[place], times.as_deref()?)))
+        let entries = self.commands.iter().enumerate();
+        entries.filter_map(|(index, latency)| Some((&all()[index], latency.as_deref()?)))
     }
 
     /// Returns the totals for read commands, write commands and all others.
     pub(crate) fn families(&self) -> [(&'static str, CommandLatency); 3] {
         let mut families = ["read", "write", "other"].map(|name| (name, CommandLatency::new()));
-        for (command, times) in self.commands() {
+        for (command, latency) in self.commands() {
             let family = match command {
                 _ if command.has(Flag::ReadOnly) => 0,
                 _ if command.has(Flag::Write) => 1,
                 _ => 2,
             };
-            families[family].1.add(times);
+            families[family].1.add(latency);
         }
         families
     }
@@ -174,13 +174,13 @@ pub(crate) struct Latencies {
     /// The start of the current event loop iteration.
     now: Instant,
     /// The command of the current request, until its reply is deferred.
-    begun: Option<&'static Command>,
+    current: Option<&'static Command>,
     /// Requests completed in this iteration: their count by command, and the commands with a
     /// non-zero count.
     counts: Vec<u32>,
     counted: Vec<usize>,
     /// Earlier requests whose replies are sent in this iteration: command, start time and count.
-    late: Vec<(usize, Instant, u32)>,
+    deferred: Vec<(usize, Instant, u32)>,
 }
 
 impl Latencies {
@@ -188,7 +188,14 @@ impl Latencies {
         let request_stats =
             RequestStats { commands: vec![None; all().len()], ..RequestStats::default() };
         let counts = vec![0; all().len()];
-        Self { request_stats, now, begun: None, counts, counted: Vec::new(), late: Vec::new() }
+        Self {
+            request_stats,
+            now,
+            current: None,
+            counts,
+            counted: Vec::new(),
+            deferred: Vec::new(),
+        }
     }
 
     pub(crate) fn begin_iteration(&mut self, now: Instant) {
@@ -198,80 +205,80 @@ impl Latencies {
     /// Called when a request starts.
     #[inline]
     pub(crate) fn begin(&mut self, command: &'static Command) {
-        self.begun = Some(command);
+        self.current = Some(command);
     }
 
     /// Called when the current request has run and written `reply_bytes` of reply.
     #[inline]
     pub(crate) fn end(&mut self, request_bytes: usize, reply_bytes: usize, has_failed: bool) {
         self.request_stats.requests.record(request_bytes);
-        let Some(command) = self.begun.take() else { return };
+        let Some(command) = self.current.take() else { return };
         self.request_stats.replies.record(reply_bytes);
-        let place = place_of(command);
-        let count = &mut self.counts[place];
+        let index = place_of(command);
+        let count = &mut self.counts[index];
         if *count == 0 {
-            self.counted.push(place);
+            self.counted.push(index);
         }
         *count += 1;
         if has_failed {
-            self.times(place).failed_count += 1;
+            self.latency(index).failed_count += 1;
         }
     }
 
     /// Called when the reply to the current request is written but held until a WAL sync.
     #[inline]
     pub(crate) fn held(&mut self) -> HeldRequests {
-        HeldRequests { place: self.begun.take().map(place_of), at: self.now }
+        HeldRequests { index: self.current.take().map(place_of), at: self.now }
     }
 
-    /// Called when the reply to the current request is deferred. `words` are the arguments of the
+    /// Called when the reply to the current request is deferred. `arguments` are the arguments of the
     /// request or of one of its parts.
-    pub(crate) fn later(&mut self, words: &[&[u8]]) -> RequestStart {
-        let command = self.begun.take();
+    pub(crate) fn defer_reply(&mut self, arguments: &[&[u8]]) -> RequestStart {
+        let command = self.current.take();
         // The arguments of a command without keys could be anything, including a password.
-        let shown = command.filter(|it| it.keys.first > 0 || it.has(Flag::ReadOnly));
-        let place = |it: &Command| match it.run {
+        let loggable = command.filter(|it| it.keys.first > 0 || it.has(Flag::ReadOnly));
+        let index = |it: &Command| match it.run {
             Run::Each(_) => 0,
             // Skip the command and subcommand names.
             _ => it.keys.first.max(1 + it.name.matches('|').count()),
         };
-        let key = shown.and_then(|it| words.get(place(it)));
+        let key = loggable.and_then(|it| arguments.get(index(it)));
         let key = key.copied().unwrap_or_default();
-        let kept = SmallVec::from_slice(&key[..key.len().min(KEY_BYTES_KEPT)]);
-        RequestStart { command, at: self.now, key: kept, key_len: key.len() }
+        let key_prefix = SmallVec::from_slice(&key[..key.len().min(KEY_PREFIX_BYTES)]);
+        RequestStart { command, at: self.now, key: key_prefix, key_len: key.len() }
     }
 
     /// Called when held replies are released to be sent at the end of this iteration.
     pub(crate) fn leave(&mut self, held: HeldRequests, count: u32) {
-        if let Some(place) = held.place {
-            self.late.push((place, held.at, count));
+        if let Some(index) = held.index {
+            self.deferred.push((index, held.at, count));
         }
     }
 
     /// Called when a deferred reply is complete.
-    pub(crate) fn complete(&mut self, begun: &RequestStart, reply_bytes: usize) {
-        if let Some(command) = begun.command {
+    pub(crate) fn complete(&mut self, current: &RequestStart, reply_bytes: usize) {
+        if let Some(command) = current.command {
             self.request_stats.replies.record(reply_bytes);
-            self.late.push((place_of(command), begun.at, 1));
+            self.deferred.push((place_of(command), current.at, 1));
         }
     }
 
     /// Called when the replies of this iteration have been sent.
     pub(crate) fn end_iteration(&mut self, now: Instant) {
-        while let Some(place) = self.counted.pop() {
-            let count = std::mem::take(&mut self.counts[place]);
+        while let Some(index) = self.counted.pop() {
+            let count = std::mem::take(&mut self.counts[index]);
             let took = now.saturating_duration_since(self.now);
-            self.times(place).record(took, u64::from(count));
+            self.latency(index).record(took, u64::from(count));
         }
-        while let Some((place, started_at, count)) = self.late.pop() {
+        while let Some((index, started_at, count)) = self.deferred.pop() {
             let took = now.saturating_duration_since(started_at);
-            self.times(place).record(took, u64::from(count));
+            self.latency(index).record(took, u64::from(count));
         }
     }
 
-    fn times(&mut self, place: usize) -> &mut CommandLatency {
-        let times = &mut self.request_stats.commands[place];
-        times.get_or_insert_with(|| Box::new(CommandLatency::new()))
+    fn latency(&mut self, index: usize) -> &mut CommandLatency {
+        let latency = &mut self.request_stats.commands[index];
+        latency.get_or_insert_with(|| Box::new(CommandLatency::new()))
     }
 
     pub(crate) fn request_stats(&self) -> &RequestStats {
@@ -296,10 +303,12 @@ mod tests {
 
     /// Counts the requests of a command whose latency was between half and twice `took`.
     fn count(latencies: &Latencies, name: &str, took: Duration) -> u64 {
-        let mut known = latencies.request_stats().commands();
-        let Some((_, times)) = known.find(|(command, _)| command.name == name) else { return 0 };
+        let mut entries = latencies.request_stats().commands();
+        let Some((_, latency)) = entries.find(|(command, _)| command.name == name) else {
+            return 0;
+        };
         let nanos = u64::try_from(took.as_nanos()).unwrap();
-        times.histogram.count_between(nanos / 2, nanos * 2)
+        latency.histogram.count_between(nanos / 2, nanos * 2)
     }
 
     /// A request completed within one iteration gets the duration of that iteration.
@@ -329,8 +338,8 @@ mod tests {
         let start = Instant::now();
         let mut latencies = Latencies::new(start);
         latencies.begin(command("mget"));
-        let first = latencies.later(&[b"key"]);
-        let second = latencies.later(&[b"other"]);
+        let first = latencies.defer_reply(&[b"key"]);
+        let second = latencies.defer_reply(&[b"other"]);
         latencies.end(30, 4, false);
         latencies.end_iteration(start + MILLI);
         assert_eq!(count(&latencies, "mget", MILLI), 0);
@@ -348,9 +357,12 @@ mod tests {
         let mut latencies = Latencies::new(Instant::now());
         latencies.begin(command("get"));
         let key = [b'k'; 100];
-        let shown = latencies.later(&[b"GET", &key]).key();
-        assert!(shown.starts_with(&key[..KEY_BYTES_KEPT]) && shown.ends_with(b"(68 more bytes)"));
+        let loggable = latencies.defer_reply(&[b"GET", &key]).key();
+        assert!(
+            loggable.starts_with(&key[..KEY_PREFIX_BYTES])
+                && loggable.ends_with(b"(68 more bytes)")
+        );
         latencies.begin(command("auth"));
-        assert_eq!(latencies.later(&[b"AUTH", b"secret"]).key(), b"");
+        assert_eq!(latencies.defer_reply(&[b"AUTH", b"secret"]).key(), b"");
     }
 }

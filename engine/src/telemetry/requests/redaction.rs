@@ -8,28 +8,29 @@ const REDACTED: &[u8] = b"(redacted)";
 
 /// Returns the arguments of a request with passwords, scripts, values and message payloads
 /// redacted.
-pub(crate) fn redacted_arguments<'w>(words: &[&'w [u8]]) -> Vec<&'w [u8]> {
-    let command = words.first().and_then(|name| command_of(name, || words.get(1).copied()));
-    let Some(command) = command else { return words[..words.len().min(1)].to_vec() };
+pub(crate) fn redacted_arguments<'w>(arguments: &[&'w [u8]]) -> Vec<&'w [u8]> {
+    let command = arguments.first().and_then(|name| command_of(name, || arguments.get(1).copied()));
+    let Some(command) = command else { return arguments[..arguments.len().min(1)].to_vec() };
     let has_payload = matches!(command.run, Run::Publish(_))
         || command.is_script()
         || matches!(command.name, "echo" | "ping");
     let is_secret = has_payload || command.has(Flag::Secret);
     if !is_secret && (command.has(Flag::ReadOnly) || command.keys.first == 0) {
-        return words.to_vec();
+        return arguments.to_vec();
     }
-    let mut places = command.name_and_key_places(words);
-    places.extend(1..=command.channels_of(words).1.len());
-    let mut shown = vec![REDACTED; words.len()];
-    places.into_iter().for_each(|place| shown[place] = words[place]);
-    shown
+    let mut indexes = command.name_and_key_positions(arguments);
+    indexes.extend(1..=command.channels_of(arguments).1.len());
+    let mut redacted = vec![REDACTED; arguments.len()];
+    indexes.into_iter().for_each(|index| redacted[index] = arguments[index]);
+    redacted
 }
 
 /// Returns only the command name and the keys of a logged request.
-pub(crate) fn name_and_keys<'w>(words: &[&'w [u8]]) -> Vec<&'w [u8]> {
-    let command = words.first().and_then(|name| command_of(name, || words.get(1).copied()));
-    let places = command.map_or_else(|| vec![0], |command| command.name_and_key_places(words));
-    places.into_iter().filter_map(|place| words.get(place).copied()).collect()
+pub(crate) fn name_and_keys<'w>(arguments: &[&'w [u8]]) -> Vec<&'w [u8]> {
+    let command = arguments.first().and_then(|name| command_of(name, || arguments.get(1).copied()));
+    let indexes =
+        command.map_or_else(|| vec![0], |command| command.name_and_key_positions(arguments));
+    indexes.into_iter().filter_map(|index| arguments.get(index).copied()).collect()
 }
 
 #[cfg(test)]
@@ -60,10 +61,10 @@ mod tests {
             ("SCAN 0 COUNT 9", "SCAN 0 COUNT 9", "SCAN"),
             ("secret s", "secret", "secret"),
         ] {
-            let words: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
-            let joined = |words: Vec<&[u8]>| text(&words.join(&b' '));
-            assert_eq!(joined(redacted_arguments(&words)), expected);
-            assert_eq!(joined(name_and_keys(&words)), short);
+            let arguments: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
+            let joined = |arguments: Vec<&[u8]>| text(&arguments.join(&b' '));
+            assert_eq!(joined(redacted_arguments(&arguments)), expected);
+            assert_eq!(joined(name_and_keys(&arguments)), short);
         }
     }
 }

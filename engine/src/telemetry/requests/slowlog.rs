@@ -61,7 +61,7 @@ struct Log {
 
 impl Slowlog {
     /// Adds an entry with truncated arguments, and keeps the newest `entry_count_max` entries.
-    pub(crate) fn note(
+    pub(crate) fn record(
         &mut self,
         kind: LogKind,
         amount: u64,
@@ -70,17 +70,18 @@ impl Slowlog {
         arguments: &[&[u8]],
         client: (String, Vec<u8>),
     ) {
-        let mut kept: Vec<Vec<u8>> =
+        let mut truncated: Vec<Vec<u8>> =
             arguments.iter().take(ARGUMENT_COUNT_MAX).map(|argument| shorten(argument)).collect();
         if arguments.len() > ARGUMENT_COUNT_MAX {
-            let more = arguments.len() - ARGUMENT_COUNT_MAX + 1;
-            kept[ARGUMENT_COUNT_MAX - 1] = format!("... ({more} more arguments)").into_bytes();
+            let omitted = arguments.len() - ARGUMENT_COUNT_MAX + 1;
+            truncated[ARGUMENT_COUNT_MAX - 1] =
+                format!("... ({omitted} more arguments)").into_bytes();
         }
         let (client_address, client_name) = client;
         let log = &mut self.0[kind as usize];
         let id = log.next_id;
         log.next_id += 1;
-        let entry = SlowEntry { id, at, amount, arguments: kept, client_address, client_name };
+        let entry = SlowEntry { id, at, amount, arguments: truncated, client_address, client_name };
         log.entries.push_front(entry);
         log.entries.truncate(entry_count_max);
     }
@@ -103,8 +104,8 @@ fn shorten(argument: &[u8]) -> Vec<u8> {
         return argument.to_vec();
     }
     let mut short = argument[..ARGUMENT_BYTES_MAX].to_vec();
-    let more = argument.len() - ARGUMENT_BYTES_MAX;
-    short.extend_from_slice(format!("... ({more} more bytes)").as_bytes());
+    let omitted = argument.len() - ARGUMENT_BYTES_MAX;
+    short.extend_from_slice(format!("... ({omitted} more bytes)").as_bytes());
     short
 }
 
@@ -118,7 +119,7 @@ mod tests {
         let long = vec![b'x'; 10_000];
         let arguments: Vec<&[u8]> = vec![&long; 100];
         let client = (String::new(), Vec::new());
-        log.note(LogKind::Slow, 1, 2, WallTime::EPOCH, &arguments, client);
+        log.record(LogKind::Slow, 1, 2, WallTime::EPOCH, &arguments, client);
         let entry = log.entries(LogKind::Slow).next().unwrap();
         assert_eq!(entry.arguments.len(), ARGUMENT_COUNT_MAX);
         assert!(entry.arguments.iter().all(|argument| argument.len() < 200));
@@ -130,7 +131,7 @@ mod tests {
         let mut log = Slowlog::default();
         for _ in 0..3 {
             let client = (String::new(), Vec::new());
-            log.note(LogKind::LargeReply, 1, 2, WallTime::EPOCH, &[b"GET"], client);
+            log.record(LogKind::LargeReply, 1, 2, WallTime::EPOCH, &[b"GET"], client);
         }
         let ids = |kind| log.entries(kind).map(|entry| entry.id).collect::<Vec<_>>();
         assert_eq!((ids(LogKind::LargeReply), ids(LogKind::Slow)), (vec![2, 1], Vec::new()));

@@ -94,9 +94,9 @@ impl Bridge {
     fn pump_out(&mut self, connection: &mut Connection, buffer: &mut [u8]) -> bool {
         for _ in 0..PIECE_COUNT_MAX {
             if !self.outgoing.is_empty() {
-                let mut waiting = std::mem::take(&mut self.outgoing);
-                waiting.advance(self.send(connection, &waiting));
-                self.outgoing = waiting;
+                let mut pending = std::mem::take(&mut self.outgoing);
+                pending.advance(self.send(connection, &pending));
+                self.outgoing = pending;
             }
             if self.has_sent_all || !self.outgoing.is_empty() || !self.is_readable {
                 return false;
@@ -151,9 +151,9 @@ impl Bridge {
     fn pump_in(&mut self, connection: &mut Connection, buffer: &mut [u8]) -> bool {
         for _ in 0..PIECE_COUNT_MAX {
             if !self.incoming.is_empty() {
-                let mut waiting = std::mem::take(&mut self.incoming);
-                waiting.advance(self.deliver(&waiting));
-                self.incoming = waiting;
+                let mut pending = std::mem::take(&mut self.incoming);
+                pending.advance(self.deliver(&pending));
+                self.incoming = pending;
             }
             if self.is_socket_closed && !self.has_delivered_all {
                 self.has_delivered_all = true;

@@ -299,10 +299,10 @@ impl Driver {
         let handle = match self.by_address.get(&address) {
             Some(handle) => *handle,
             None => {
-                let (now, to) = (Instant::now(), self.packets.form_of(address));
+                let (now, to) = (Instant::now(), self.packets.socket_form(address));
                 // The server name is a placeholder that is never sent.
-                let begun = self.endpoint.connect(now, self.client.clone(), to, "node");
-                let (handle, connection) = begun.map_err(|error| error.to_string())?;
+                let connecting = self.endpoint.connect(now, self.client.clone(), to, "node");
+                let (handle, connection) = connecting.map_err(|error| error.to_string())?;
                 let number = self.next_number();
                 self.peers.insert(
                     handle,
@@ -335,14 +335,14 @@ impl Driver {
         let now = Instant::now();
         let Some(peer) = self.peers.get_mut(&handle) else { return };
         peer.run_timers(now, self.probe_interval);
-        if peer.is_late(now) {
-            self.end(handle, "the QUIC handshake timed out");
+        if peer.is_handshake_overdue(now) {
+            self.close_connection(handle, "the QUIC handshake timed out");
         }
         while let Some(event) = self.peers.get_mut(&handle).and_then(|it| it.connection.poll()) {
             self.on_event(handle, event);
         }
         while let Some((id, socket)) = self.peers.get_mut(&handle).and_then(Peer::open_stream) {
-            self.join(handle, id, socket);
+            self.attach_bridge(handle, id, socket);
         }
         let peer = self.peers.get_mut(&handle).expect("events do not remove the connection");
         while let Some(event) = peer.connection.poll_endpoint_events() {
@@ -377,7 +377,7 @@ impl Driver {
                 peer.on_connected();
                 if peer.key.is_none() {
                     // TLS completed, but the peer's identity is not a node key.
-                    return self.end(handle, "the peer presented no node key");
+                    return self.close_connection(handle, "the peer presented no node key");
                 }
                 // Prefer the newest connection, because an older one may belong to a process that
                 // was killed.
@@ -392,13 +392,13 @@ impl Driver {
                 }
             }
             Event::Stream(StreamEvent::Opened { dir: Dir::Uni }) => {
-                for bytes in peer.accept_long() {
+                for bytes in peer.accept_stream_datagrams() {
                     self.shared.datagrams.try_push((bytes, peer.address), DATAGRAM_COUNT_MAX);
                 }
             }
             Event::Stream(StreamEvent::Opened { dir: Dir::Bi }) => self.accept(handle),
             Event::Stream(StreamEvent::Readable { id }) if id.dir() == Dir::Uni => {
-                if let Some(bytes) = peer.read_long(id) {
+                if let Some(bytes) = peer.read_stream_datagram(id) {
                     self.shared.datagrams.try_push((bytes, peer.address), DATAGRAM_COUNT_MAX);
                 }
             }
@@ -425,18 +425,18 @@ impl Driver {
             let Some(id) = peer.connection.streams().accept(Dir::Bi) else { break };
             let address = peer.address;
             // The stream is refused if no descriptor is available or the accept queue is full.
-            let Ok((socket, own)) = pair() else {
+            let Ok((socket, bridge_socket)) = pair() else {
                 refuse(peer, id);
                 continue;
             };
-            if self.join(handle, id, own) {
+            if self.attach_bridge(handle, id, bridge_socket) {
                 self.shared.accepted.try_push((socket, address), ACCEPTED_COUNT_MAX);
             }
         }
     }
 
     /// Bridges a stream to a socket. If that is impossible, refuses the stream and returns `false`.
-    fn join(&mut self, handle: ConnectionHandle, id: StreamId, socket: OwnedFd) -> bool {
+    fn attach_bridge(&mut self, handle: ConnectionHandle, id: StreamId, socket: OwnedFd) -> bool {
         let number = self.next_number();
         let peer = self.peers.get_mut(&handle).expect("the caller has looked it up");
         let Some(key) = peer.key else {
@@ -473,13 +473,13 @@ impl Driver {
         let is_unused = |peer: &Peer| peer.bridges.is_empty() && !peer.connection.is_closed();
         let unused = self.peers.iter().find(|(_, peer)| is_unused(peer)).map(|(it, _)| *it);
         if let Some(handle) = unused {
-            self.end(handle, "the connection limit is reached");
+            self.close_connection(handle, "the connection limit is reached");
             self.due.insert(handle);
         }
     }
 
     /// Closes a connection.
-    fn end(&mut self, handle: ConnectionHandle, reason: &'static str) {
+    fn close_connection(&mut self, handle: ConnectionHandle, reason: &'static str) {
         let peer = self.peers.get_mut(&handle).expect("the caller has looked it up");
         let bytes = Bytes::from_static(reason.as_bytes());
         peer.connection.close(Instant::now(), VarInt::from_u32(0), bytes);

@@ -122,8 +122,8 @@ impl Drop for Quic {
 
 impl Streams for Quic {
     fn dial(&self, address: SocketAddr) -> io::Result<Dialled> {
-        let (socket, own) = pair()?;
-        self.shared.commands.push(Command::Dial(address, own));
+        let (socket, bridge_socket) = pair()?;
+        self.shared.commands.push(Command::Dial(address, bridge_socket));
         Ok(Dialled { socket: Arc::new(socket), ready: Interest::Readable })
     }
 
@@ -154,8 +154,8 @@ impl Streams for Quic {
 
     fn round_trip(&self, stream: BorrowedFd<'_>) -> Option<Duration> {
         let name = Name::of_other_end(stream)?;
-        let known = self.shared.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
-        known.get(&name.connection).copied()
+        let by_connection = self.shared.round_trips.lock().unwrap_or_else(PoisonError::into_inner);
+        by_connection.get(&name.connection).copied()
     }
 }
 

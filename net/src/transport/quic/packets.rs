@@ -62,7 +62,7 @@ impl Packets {
 
     /// Returns `address` in the form that the socket reports. An IPv6 socket reports IPv4 addresses
     /// as IPv4-mapped.
-    pub(super) fn form_of(&self, address: SocketAddr) -> SocketAddr {
+    pub(super) fn socket_form(&self, address: SocketAddr) -> SocketAddr {
         match address {
             SocketAddr::V4(it) if self.is_v6 => {
                 SocketAddrV6::new(it.ip().to_ipv6_mapped(), it.port(), 0, 0).into()

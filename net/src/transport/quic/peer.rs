@@ -13,7 +13,7 @@ use crate::tls::quic_key;
 use crate::transport::DATAGRAM_BYTES_MAX;
 
 /// Maximum number of datagrams queued until a connection is open. Further datagrams are dropped.
-const HELD_COUNT_MAX: usize = 16;
+const QUEUED_COUNT_MAX: usize = 16;
 
 /// The first byte of each dialled stream. It makes the stream visible to the peer before the user
 /// has written anything.
@@ -31,13 +31,13 @@ pub(super) struct Peer {
     /// Sockets that wait for a stream.
     dials: VecDeque<OwnedFd>,
     /// Datagrams that wait until the connection is open.
-    held: Vec<Vec<u8>>,
+    queued_datagrams: Vec<Vec<u8>>,
     /// The number of each stream's bridge.
     pub(super) bridges: BTreeMap<StreamId, u64>,
     /// Datagrams that arrive as streams.
-    long: BTreeMap<StreamId, Vec<u8>>,
+    partial_datagrams: BTreeMap<StreamId, Vec<u8>>,
     /// The deadline of the handshake.
-    until: Instant,
+    handshake_deadline: Instant,
     /// When to probe the peer, if it stays idle and has streams.
     probe_at: Instant,
     /// The next timer.
@@ -45,12 +45,12 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Creates a connection whose handshake must complete by `until`.
+    /// Creates a connection whose handshake must complete by `handshake_deadline`.
     pub(super) fn new(
         connection: Connection,
         address: SocketAddr,
         number: u64,
-        until: Instant,
+        handshake_deadline: Instant,
     ) -> Self {
         Self {
             connection,
@@ -58,11 +58,11 @@ impl Peer {
             number,
             key: None,
             dials: VecDeque::new(),
-            held: Vec::new(),
+            queued_datagrams: Vec::new(),
             bridges: BTreeMap::new(),
-            long: BTreeMap::new(),
-            until,
-            probe_at: until,
+            partial_datagrams: BTreeMap::new(),
+            handshake_deadline,
+            probe_at: handshake_deadline,
             due_at: None,
         }
     }
@@ -86,8 +86,8 @@ impl Peer {
 
     /// Returns true if the handshake has missed its deadline. Without one, a peer could prolong it
     /// indefinitely.
-    pub(super) fn is_late(&self, now: Instant) -> bool {
-        self.is_handshaking() && self.until <= now
+    pub(super) fn is_handshake_overdue(&self, now: Instant) -> bool {
+        self.is_handshaking() && self.handshake_deadline <= now
     }
 
     pub(super) fn is_handshaking(&self) -> bool {
@@ -97,15 +97,15 @@ impl Peer {
     /// Computes the time of the next timer.
     pub(super) fn set_timer(&mut self) {
         let test = (!self.bridges.is_empty()).then_some(self.probe_at);
-        let until = self.is_handshaking().then_some(self.until);
-        let timers = [self.connection.poll_timeout(), test, until];
+        let handshake_deadline = self.is_handshaking().then_some(self.handshake_deadline);
+        let timers = [self.connection.poll_timeout(), test, handshake_deadline];
         self.due_at = timers.into_iter().flatten().min();
     }
 
     /// Handles the completion of the handshake.
     pub(super) fn on_connected(&mut self) {
         self.key = self.connection.crypto_session().peer_identity().and_then(quic_key);
-        for bytes in std::mem::take(&mut self.held) {
+        for bytes in std::mem::take(&mut self.queued_datagrams) {
             self.send_datagram(bytes);
         }
     }
@@ -135,8 +135,8 @@ impl Peer {
 
     pub(super) fn send_datagram(&mut self, bytes: Vec<u8>) {
         if self.key.is_none() {
-            if self.held.len() < HELD_COUNT_MAX {
-                self.held.push(bytes);
+            if self.queued_datagrams.len() < QUEUED_COUNT_MAX {
+                self.queued_datagrams.push(bytes);
             }
             return;
         }
@@ -160,22 +160,22 @@ impl Peer {
     }
 
     /// Accepts the streams of long datagrams. Returns those that are complete.
-    pub(super) fn accept_long(&mut self) -> Vec<Vec<u8>> {
+    pub(super) fn accept_stream_datagrams(&mut self) -> Vec<Vec<u8>> {
         let mut complete = Vec::new();
         while let Some(id) = self.connection.streams().accept(Dir::Uni) {
-            self.long.insert(id, Vec::new());
-            complete.extend(self.read_long(id));
+            self.partial_datagrams.insert(id, Vec::new());
+            complete.extend(self.read_stream_datagram(id));
         }
         complete
     }
 
     /// Reads a datagram that arrives as a stream. Returns it when it is complete.
-    pub(super) fn read_long(&mut self, id: StreamId) -> Option<Vec<u8>> {
-        let bytes = self.long.get_mut(&id)?;
+    pub(super) fn read_stream_datagram(&mut self, id: StreamId) -> Option<Vec<u8>> {
+        let bytes = self.partial_datagrams.get_mut(&id)?;
         let mut stream = self.connection.recv_stream(id);
-        let mut end = Err(ReadError::Blocked);
+        let mut outcome = Err(ReadError::Blocked);
         if let Ok(mut chunks) = stream.read(true) {
-            end = loop {
+            outcome = loop {
                 match chunks.next(DATAGRAM_BYTES_MAX) {
                     Ok(Some(chunk)) => bytes.extend_from_slice(&chunk.bytes),
                     Ok(None) => break Ok(()),
@@ -187,13 +187,13 @@ impl Peer {
             };
             let _ = chunks.finalize();
         }
-        if end == Err(ReadError::Blocked) {
+        if outcome == Err(ReadError::Blocked) {
             return None;
         }
-        if end.is_err() {
+        if outcome.is_err() {
             let _ = stream.stop(VarInt::from_u32(0));
         }
-        self.long.remove(&id).filter(|_| end.is_ok())
+        self.partial_datagrams.remove(&id).filter(|_| outcome.is_ok())
     }
 }
 

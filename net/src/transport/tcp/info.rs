@@ -9,11 +9,17 @@ pub(super) fn round_trip(socket: BorrowedFd<'_>) -> Option<Duration> {
     let mut len = libc::socklen_t::try_from(size_of::<libc::tcp_info>()).ok()?;
     // SAFETY: the kernel writes at most `len` bytes to `info`, which has as many.
     let result = unsafe {
-        let place = info.as_mut_ptr().cast();
-        libc::getsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_INFO, place, &raw mut len)
+        let pointer = info.as_mut_ptr().cast();
+        libc::getsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            pointer,
+            &raw mut len,
+        )
     };
     // SAFETY: a `tcp_info` is made of integers, for which zeros are valid.
     let info = unsafe { info.assume_init() };
-    let is_known = result == 0 && info.tcpi_rtt > 0;
-    is_known.then(|| Duration::from_micros(info.tcpi_rtt.into()))
+    let is_valid = result == 0 && info.tcpi_rtt > 0;
+    is_valid.then(|| Duration::from_micros(info.tcpi_rtt.into()))
 }

@@ -26,9 +26,9 @@ use crate::disk::{BLOCK_BYTES, Buffer, FileId, SyncMethod, zeroed};
 /// Zeros are written in chunks of this size so that other writes can be interleaved. Each chunk is
 /// made durable; otherwise a sync of another file would have to wait for all the zeros still in the
 /// device's write cache.
-const ZEROS_BYTES: u64 = 256 << 10;
+const ZERO_CHUNK_BYTES: u64 = 256 << 10;
 
-const _: () = assert!(ZEROS_BYTES.is_multiple_of(BLOCK_BYTES as u64));
+const _: () = assert!(ZERO_CHUNK_BYTES.is_multiple_of(BLOCK_BYTES as u64));
 
 /// The parameters of a file to create. `is_written` selects whether it is filled with zeros.
 #[derive(Clone, Copy, Debug)]
@@ -41,7 +41,7 @@ pub(super) struct NewFile {
 /// The operation in flight. See the diagram in the module documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    Clear,
+    UnlinkExisting,
     Open,
     Reserve,
     Zeros { offset: u64 },
@@ -99,14 +99,14 @@ impl Creation {
             directory,
             name,
             descriptor: None,
-            step: Step::Clear,
+            step: Step::UnlinkExisting,
             failure: None,
         }
     }
 
     /// Returns the first operation, which unlinks any existing file with this name.
     pub(super) fn clear(&self) -> Work {
-        assert_eq!(self.step, Step::Clear);
+        assert_eq!(self.step, Step::UnlinkExisting);
         Work::Unlink { directory: Rc::clone(&self.directory), name: self.name.clone() }
     }
 
@@ -126,21 +126,25 @@ impl Creation {
             return CreationProgress::Next(self.reserve());
         }
         match result {
-            Ok(()) => self.on_done(work),
-            Err(error) => self.on_failed(error),
+            Ok(()) => self.on_success(work),
+            Err(error) => self.on_failure(error),
         }
     }
 
-    fn on_done(&mut self, work: Work) -> CreationProgress {
+    fn on_success(&mut self, work: Work) -> CreationProgress {
         match self.step {
-            Step::Clear => CreationProgress::Next(self.open()),
+            Step::UnlinkExisting => CreationProgress::Next(self.open()),
             Step::Open => panic!("a file that was opened has a descriptor"),
-            Step::Reserve if self.is_written => self.zeros(0, zeroed(0)),
+            Step::Reserve if self.is_written => self.write_zeros(0, zeroed(0)),
             Step::Reserve => self.sync_file(),
             Step::Zeros { offset } => {
                 let Work::Write { buffer, .. } = work else { panic!("zeros are written") };
                 let offset = offset + buffer.len() as u64;
-                if offset == self.bytes { self.sync_file() } else { self.zeros(offset, buffer) }
+                if offset == self.bytes {
+                    self.sync_file()
+                } else {
+                    self.write_zeros(offset, buffer)
+                }
             }
             Step::SyncFile => {
                 self.step = Step::SyncDirectory;
@@ -157,18 +161,20 @@ impl Creation {
         }
     }
 
-    fn on_failed(&mut self, error: io::Error) -> CreationProgress {
+    fn on_failure(&mut self, error: io::Error) -> CreationProgress {
         let errno = Errno::from_io_error(&error);
         match self.step {
-            Step::Clear if errno == Some(Errno::NOENT) => CreationProgress::Next(self.open()),
+            Step::UnlinkExisting if errno == Some(Errno::NOENT) => {
+                CreationProgress::Next(self.open())
+            }
             // An existing file that cannot be removed is left untouched.
-            Step::Clear => CreationProgress::Failed(error, None),
+            Step::UnlinkExisting => CreationProgress::Failed(error, None),
             Step::Open if self.is_direct && errno == Some(Errno::INVAL) => {
                 self.is_direct = false;
                 CreationProgress::Next(self.open())
             }
             Step::Reserve if matches!(errno, Some(Errno::OPNOTSUPP | Errno::NOSYS)) => {
-                self.zeros(0, zeroed(0))
+                self.write_zeros(0, zeroed(0))
             }
             // Report the original error, not the failure of the cleanup.
             Step::Remove | Step::SyncRemoval => self.fail(),
@@ -199,10 +205,10 @@ impl Creation {
     }
 
     /// Writes the next chunk of zeros, reusing the previous chunk's buffer.
-    fn zeros(&mut self, offset: u64, mut buffer: Buffer) -> CreationProgress {
+    fn write_zeros(&mut self, offset: u64, mut buffer: Buffer) -> CreationProgress {
         assert!(offset < self.bytes);
         self.step = Step::Zeros { offset };
-        let len = (self.bytes - offset).min(ZEROS_BYTES);
+        let len = (self.bytes - offset).min(ZERO_CHUNK_BYTES);
         buffer.resize(usize::try_from(len).expect("a chunk length fits in usize"), 0);
         let descriptor = self.open_descriptor();
         CreationProgress::Next(Work::Write {
@@ -267,7 +273,7 @@ mod tests {
     /// Zeros are written one chunk at a time up to the end of the file.
     #[test]
     fn zeros_are_written_piece_by_piece() {
-        let bytes = 2 * ZEROS_BYTES + 4096;
+        let bytes = 2 * ZERO_CHUNK_BYTES + 4096;
         let mut it = creation(bytes, true);
         let open = opened(&mut it);
         let mut work = next(it.on_completed(open, Ok(())));
@@ -279,7 +285,11 @@ mod tests {
             assert!(buffer.iter().all(|byte| *byte == 0));
             written.push((*offset, buffer.len() as u64));
         }
-        let pieces = [(0, ZEROS_BYTES), (ZEROS_BYTES, ZEROS_BYTES), (2 * ZEROS_BYTES, 4096)];
+        let pieces = [
+            (0, ZERO_CHUNK_BYTES),
+            (ZERO_CHUNK_BYTES, ZERO_CHUNK_BYTES),
+            (2 * ZERO_CHUNK_BYTES, 4096),
+        ];
         assert_eq!(written, pieces);
         assert!(matches!(work, Work::Sync { is_data_only: false, .. }));
         work = next(it.on_completed(work, Ok(())));

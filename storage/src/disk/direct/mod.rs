@@ -55,7 +55,7 @@ impl OpenFile {
         Self { descriptor, bytes, write_count: 0, read_count: 0, is_being_removed: false }
     }
 
-    fn holds(&self, offset: u64, len: usize) -> bool {
+    fn contains_range(&self, offset: u64, len: usize) -> bool {
         offset.checked_add(len as u64).is_some_and(|end| end <= self.bytes)
     }
 }
@@ -87,7 +87,7 @@ pub struct DirectDisk {
     /// True unless the file system has rejected direct I/O.
     is_direct: bool,
     // The files that existed when the directory was opened, with their sizes in bytes.
-    found: Vec<(FileId, u64)>,
+    initial_files: Vec<(FileId, u64)>,
     files: BTreeMap<FileId, OpenFile>,
     in_progress: BTreeMap<OpId, Purpose>,
     completed: VecDeque<Completion>,
@@ -110,7 +110,7 @@ impl DirectDisk {
     pub fn open(directory: &Path, port: IoPort, method: SyncMethod) -> io::Result<Self> {
         let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
         let descriptor = rustix::fs::open(directory, flags, Mode::empty());
-        let descriptor = descriptor.map_err(|error| named(error.into(), directory))?;
+        let descriptor = descriptor.map_err(|error| with_path(error.into(), directory))?;
         let mut disk = Self {
             port,
             inbox: Inbox::default(),
@@ -118,7 +118,7 @@ impl DirectDisk {
             directory: Rc::new(descriptor),
             method,
             is_direct: true,
-            found: Vec::new(),
+            initial_files: Vec::new(),
             files: BTreeMap::new(),
             in_progress: BTreeMap::new(),
             completed: VecDeque::new(),
@@ -127,17 +127,17 @@ impl DirectDisk {
             pending_close: Vec::new(),
             last_id: 0,
         };
-        for entry in std::fs::read_dir(directory).map_err(|error| named(error, directory))? {
-            let name = entry.map_err(|error| named(error, directory))?.file_name();
+        for entry in std::fs::read_dir(directory).map_err(|error| with_path(error, directory))? {
+            let name = entry.map_err(|error| with_path(error, directory))?.file_name();
             if let Some(file) = name.to_str().and_then(file_of) {
-                disk.open_file(file).map_err(|error| named(error, &directory.join(&name)))?;
+                disk.open_file(file).map_err(|error| with_path(error, &directory.join(&name)))?;
             }
         }
         disk.is_copy_on_write = rustix::fs::fstatfs(&disk.directory)
             .is_ok_and(|it| COPY_ON_WRITE_FILE_SYSTEMS.contains(&it.f_type));
         // Make the directory entries that an earlier process created or removed durable.
-        rustix::fs::fsync(&disk.directory).map_err(|error| named(error.into(), directory))?;
-        disk.found = disk.files.iter().map(|(id, file)| (*id, file.bytes)).collect();
+        rustix::fs::fsync(&disk.directory).map_err(|error| with_path(error.into(), directory))?;
+        disk.initial_files = disk.files.iter().map(|(id, file)| (*id, file.bytes)).collect();
         Ok(disk)
     }
 
@@ -149,7 +149,7 @@ impl DirectDisk {
         let descriptor = match open(flags | direct) {
             Err(Errno::INVAL) if self.is_direct => {
                 let descriptor = open(flags)?;
-                self.on_direct_refused();
+                self.on_direct_io_rejected();
                 descriptor
             }
             result => result?,
@@ -160,7 +160,7 @@ impl DirectDisk {
         Ok(())
     }
 
-    fn on_direct_refused(&mut self) {
+    fn on_direct_io_rejected(&mut self) {
         if self.is_direct {
             self.is_direct = false;
             let directory = self.path.display();
@@ -169,16 +169,16 @@ impl DirectDisk {
     }
 
     /// Returns the file if it exists and is not being removed.
-    fn usable(&mut self, file: FileId) -> Option<&mut OpenFile> {
+    fn usable_file(&mut self, file: FileId) -> Option<&mut OpenFile> {
         self.files.get_mut(&file).filter(|it| !it.is_being_removed)
     }
 
-    fn name_for_kernel(&self, file: FileId) -> CString {
+    fn c_name(&self, file: FileId) -> CString {
         CString::new(self.name(file)).expect("a file name contains no NUL byte")
     }
 
     /// Submits one step of the operation `id` to the port.
-    fn begin(&mut self, id: OpId, purpose: Purpose, work: Work) {
+    fn submit(&mut self, id: OpId, purpose: Purpose, work: Work) {
         self.in_progress.insert(id, purpose);
         self.port.start(&self.inbox, id.0, work);
     }
@@ -201,11 +201,11 @@ impl DirectDisk {
             assert!(!old.is_being_removed, "cannot replace a file that is being removed");
             self.pending_close.push(old.descriptor);
         }
-        let (directory, name) = (Rc::clone(&self.directory), self.name_for_kernel(file));
-        let asked = NewFile { file, bytes, is_written };
-        let creation = Creation::new(asked, directory, name, self.is_direct, self.method);
+        let (directory, name) = (Rc::clone(&self.directory), self.c_name(file));
+        let new_file = NewFile { file, bytes, is_written };
+        let creation = Creation::new(new_file, directory, name, self.is_direct, self.method);
         let work = creation.clear();
-        self.begin(id, Purpose::Create(Box::new(creation)), work);
+        self.submit(id, Purpose::Create(Box::new(creation)), work);
         self.close_unused_descriptors();
     }
 
@@ -219,46 +219,46 @@ impl DirectDisk {
     ) {
         assert_aligned(offset, &buffer);
         let durable = is_durable.then_some(self.method);
-        let Some(entry) = self.usable(file) else {
+        let Some(entry) = self.usable_file(file) else {
             return self.end(id, Err(Errno::NOENT.into()), Some(buffer));
         };
-        assert!(entry.holds(offset, buffer.len()), "a write must not extend its file");
+        assert!(entry.contains_range(offset, buffer.len()), "a write must not extend its file");
         entry.write_count += 1;
         let descriptor = Rc::clone(&entry.descriptor);
         let work = Work::Write { descriptor, offset, buffer, durable };
-        self.begin(id, Purpose::Write(file), work);
+        self.submit(id, Purpose::Write(file), work);
     }
 
     fn start_sync(&mut self, id: OpId, file: FileId) {
-        let Some(entry) = self.usable(file) else {
+        let Some(entry) = self.usable_file(file) else {
             return self.end(id, Err(Errno::NOENT.into()), None);
         };
         entry.write_count += 1;
         let descriptor = Rc::clone(&entry.descriptor);
-        self.begin(id, Purpose::Write(file), Work::Sync { descriptor, is_data_only: true });
+        self.submit(id, Purpose::Write(file), Work::Sync { descriptor, is_data_only: true });
     }
 
     fn start_read(&mut self, id: OpId, file: FileId, offset: u64, buffer: Buffer) {
         assert_aligned(offset, &buffer);
-        let Some(entry) = self.usable(file) else {
+        let Some(entry) = self.usable_file(file) else {
             return self.end(id, Err(Errno::NOENT.into()), Some(buffer));
         };
-        if !entry.holds(offset, buffer.len()) {
+        if !entry.contains_range(offset, buffer.len()) {
             return self.end(id, Err(io::ErrorKind::UnexpectedEof.into()), Some(buffer));
         }
         entry.read_count += 1;
         let descriptor = Rc::clone(&entry.descriptor);
-        self.begin(id, Purpose::Read(file), Work::Read { descriptor, offset, buffer });
+        self.submit(id, Purpose::Read(file), Work::Read { descriptor, offset, buffer });
     }
 
     fn start_delete(&mut self, id: OpId, file: FileId) {
-        let Some(entry) = self.usable(file) else {
+        let Some(entry) = self.usable_file(file) else {
             return self.end(id, Err(Errno::NOENT.into()), None);
         };
         assert_eq!(entry.write_count, 0, "cannot remove a file that is being written");
         entry.is_being_removed = true;
-        let (directory, name) = (Rc::clone(&self.directory), self.name_for_kernel(file));
-        self.begin(id, Purpose::Unlink(file), Work::Unlink { directory, name });
+        let (directory, name) = (Rc::clone(&self.directory), self.c_name(file));
+        self.submit(id, Purpose::Unlink(file), Work::Unlink { directory, name });
     }
 
     /// Processes all operations that the port has completed.
@@ -313,10 +313,10 @@ impl DirectDisk {
     ) {
         let progress = creation.on_completed(work, result);
         if !creation.is_direct {
-            self.on_direct_refused();
+            self.on_direct_io_rejected();
         }
         match progress {
-            CreationProgress::Next(work) => self.begin(id, Purpose::Create(creation), work),
+            CreationProgress::Next(work) => self.submit(id, Purpose::Create(creation), work),
             CreationProgress::Created(descriptor) => {
                 self.files.insert(creation.file, OpenFile::new(descriptor, creation.bytes));
                 self.end(id, Ok(()), None);
@@ -333,7 +333,7 @@ impl DirectDisk {
             Ok(()) => {
                 let descriptor = Rc::clone(&self.directory);
                 let work = Work::Sync { descriptor, is_data_only: false };
-                self.begin(id, Purpose::SyncUnlinked(file), work);
+                self.submit(id, Purpose::SyncUnlinked(file), work);
             }
             Err(error) => {
                 self.files
@@ -365,7 +365,7 @@ impl DirectDisk {
                 // Without this sync, the file system would pass many truncation steps to the device
                 // in one batch, several seconds later.
                 let work = Work::Sync { descriptor, is_data_only: false };
-                self.begin(id, Purpose::SyncTruncated, work);
+                self.submit(id, Purpose::SyncTruncated, work);
             }
             // The kernel is too old to truncate through io_uring, so all space is released at once.
             _ => self.removed.front_mut().expect("the file is being removed").1 = 0,
@@ -380,7 +380,7 @@ impl DirectDisk {
                 Ok(descriptor) => {
                     let id = self.next_id();
                     let work = Work::Close { descriptor: Some(descriptor) };
-                    self.begin(id, Purpose::Close, work);
+                    self.submit(id, Purpose::Close, work);
                 }
                 Err(in_use) => self.pending_close.push(in_use),
             }
@@ -422,8 +422,8 @@ impl Disk for DirectDisk {
 
     fn read_now(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()> {
         assert_aligned(offset, buffer);
-        let Some(entry) = self.usable(file) else { return Err(Errno::NOENT.into()) };
-        if !entry.holds(offset, buffer.len()) {
+        let Some(entry) = self.usable_file(file) else { return Err(Errno::NOENT.into()) };
+        if !entry.contains_range(offset, buffer.len()) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let mut read_len = 0;
@@ -440,21 +440,22 @@ impl Disk for DirectDisk {
     }
 
     fn files(&self) -> Vec<(FileId, u64)> {
-        self.found.clone()
+        self.initial_files.clone()
     }
 
     fn free_some(&mut self, bytes: u64) -> bool {
         assert!(bytes > 0, "a step must free at least one byte");
-        let Some((descriptor, left)) = self.removed.front_mut() else { return false };
+        let Some((descriptor, remaining_bytes)) = self.removed.front_mut() else { return false };
         // The file is still used by in-flight reads or by the previous truncation step.
         if Rc::strong_count(descriptor) > 1 {
             return true;
         }
-        if *left > bytes {
-            *left -= bytes;
-            let work = Work::Truncate { descriptor: Rc::clone(descriptor), bytes: *left };
+        if *remaining_bytes > bytes {
+            *remaining_bytes -= bytes;
+            let work =
+                Work::Truncate { descriptor: Rc::clone(descriptor), bytes: *remaining_bytes };
             let id = self.next_id();
-            self.begin(id, Purpose::Truncate, work);
+            self.submit(id, Purpose::Truncate, work);
             return true;
         }
         self.pending_close.extend(self.removed.pop_front().map(|(descriptor, _)| descriptor));
@@ -464,8 +465,8 @@ impl Disk for DirectDisk {
 
     fn is_low_on_space(&mut self) -> bool {
         let space = || rustix::fs::fstatvfs(&self.directory);
-        let is_short = |it: rustix::fs::StatVfs| it.f_bavail * it.f_frsize < FREE_BYTES_MIN;
-        self.is_copy_on_write && space().is_ok_and(is_short)
+        let is_low = |it: rustix::fs::StatVfs| it.f_bavail * it.f_frsize < FREE_BYTES_MIN;
+        self.is_copy_on_write && space().is_ok_and(is_low)
     }
 
     fn is_shared(&self, file: FileId) -> bool {
@@ -502,7 +503,7 @@ pub(crate) fn file_of(name: &str) -> Option<FileId> {
 }
 
 /// Adds the path to an error.
-fn named(error: io::Error, path: &Path) -> io::Error {
+fn with_path(error: io::Error, path: &Path) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 

@@ -73,7 +73,7 @@ fn removed_file_is_freed_in_steps() {
     let deleting = disk.start(Op::Delete { file: FILE });
     wait_all(&mut disk, &[reading, deleting]);
     let blocks = || std::fs::metadata(&link).unwrap().blocks();
-    let mut left = blocks();
+    let mut remaining = blocks();
     while disk.free_some(16 * BLOCK_BYTES as u64) {
         // Truncation steps produce no completions.
         while !disk.in_progress.is_empty() {
@@ -81,10 +81,10 @@ fn removed_file_is_freed_in_steps() {
             disk.advance();
         }
         assert!(disk.completed.is_empty());
-        left -= 16 * BLOCK_BYTES as u64 / 512;
-        assert_eq!(blocks(), left);
+        remaining -= 16 * BLOCK_BYTES as u64 / 512;
+        assert_eq!(blocks(), remaining);
     }
-    assert_eq!(left, 16 * BLOCK_BYTES as u64 / 512);
+    assert_eq!(remaining, 16 * BLOCK_BYTES as u64 / 512);
     while !disk.in_progress.is_empty() {
         disk.port.drive(true).unwrap();
         disk.advance();
@@ -169,13 +169,13 @@ fn recreated_file_spares_the_snapshots_link() {
         let mut disk = open(directory.path(), method);
         done(&mut disk, create(1, true));
         done(&mut disk, write(0, 1, 8, true));
-        let (own, kept) =
+        let (original, snapshot_link) =
             (directory.path().join(FILE.name()), directory.path().join("kept in a snapshot"));
-        std::fs::hard_link(own, &kept).unwrap();
+        std::fs::hard_link(original, &snapshot_link).unwrap();
         done(&mut disk, create(1, true));
         let bytes = done(&mut disk, read(0, 1)).unwrap();
         assert!(bytes.iter().all(|byte| *byte == 0), "it is another file");
-        assert!(std::fs::read(kept).unwrap().iter().all(|byte| *byte == 8));
+        assert!(std::fs::read(snapshot_link).unwrap().iter().all(|byte| *byte == 8));
     }
 }
 

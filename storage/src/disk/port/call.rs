@@ -63,9 +63,9 @@ impl Call {
                     libc::pread(fd, bytes.cast(), len as usize, offset.cast_signed()) as i32
                 }
                 Self::Write { fd, bytes, len, offset, flags } => {
-                    let piece =
+                    let vector =
                         libc::iovec { iov_base: bytes.cast_mut().cast(), iov_len: len as usize };
-                    libc::pwritev2(fd, &raw const piece, 1, offset.cast_signed(), flags) as i32
+                    libc::pwritev2(fd, &raw const vector, 1, offset.cast_signed(), flags) as i32
                 }
                 Self::Sync { fd, is_data_only: true } => libc::fdatasync(fd),
                 Self::Sync { fd, is_data_only: false } => libc::fsync(fd),

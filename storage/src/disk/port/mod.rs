@@ -237,14 +237,14 @@ struct OperationSlot {
 
 /// All incomplete operations, and their submission order.
 #[derive(Default)]
-struct Table {
+struct JobTable {
     slots: Vec<OperationSlot>,
     free: Vec<u32>,
     queue: VecDeque<u32>,
     in_flight: usize,
 }
 
-impl Table {
+impl JobTable {
     fn insert(&mut self, job: Job) {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(OperationSlot::default());
@@ -271,13 +271,13 @@ impl Table {
 
     /// Executes all queued operations on this thread. Returns true if there were any.
     fn execute_all(&mut self) -> bool {
-        let has_any = !self.queue.is_empty();
+        let has_work = !self.queue.is_empty();
         while let Some((token, call)) = self.next_call() {
             // SAFETY: the table keeps the call's memory alive until completion, which is reported
             // right here.
             unsafe { self.complete(token, call.execute()) };
         }
-        has_any
+        has_work
     }
 
     /// Dequeues the next job, marks it as submitted, and returns its token and its system call.
@@ -327,7 +327,7 @@ impl Table {
     }
 }
 
-impl Drop for Table {
+impl Drop for JobTable {
     /// Leaks the jobs that the kernel may still access, and frees the rest.
     fn drop(&mut self) {
         for job in self.slots.iter_mut().filter_map(|slot| slot.job.take()) {
@@ -339,19 +339,19 @@ impl Drop for Table {
 }
 
 /// The port's private ring.
-struct Driver {
+struct PrivateRing {
     uring: IoUring,
     in_flight: usize,
 }
 
-impl Driver {
+impl PrivateRing {
     fn new() -> io::Result<Self> {
         let uring = IoUring::builder().setup_clamp().dontfork().build(SUBMISSION_COUNT)?;
         Ok(Self { uring, in_flight: 0 })
     }
 
     /// Queues submissions until the submission queue is full.
-    fn fill(&mut self, table: &mut Table) {
+    fn fill(&mut self, table: &mut JobTable) {
         while !self.uring.submission().is_full() {
             let Some(Submission { entry, token }) = table.next_submission() else { return };
             let entry = entry.user_data(token);
@@ -365,9 +365,9 @@ impl Driver {
     }
 
     /// Submits the queued entries, waits for a completion if `wait`, and handles all completions.
-    fn submit_and_reap(&mut self, table: &RefCell<Table>, wait: bool) -> io::Result<()> {
-        let wanted = usize::from(wait && self.uring.completion().is_empty());
-        match self.uring.submitter().submit_and_wait(wanted) {
+    fn submit_and_reap(&mut self, table: &RefCell<JobTable>, wait: bool) -> io::Result<()> {
+        let min_completions = usize::from(wait && self.uring.completion().is_empty());
+        match self.uring.submitter().submit_and_wait(min_completions) {
             Ok(_) => {}
             Err(error) if is_transient(&error) => {}
             Err(error) => return Err(error),
@@ -390,20 +390,20 @@ fn is_transient(error: &io::Error) -> bool {
 }
 
 #[derive(Default)]
-struct Shared {
+struct PortState {
     // Must be the first field, so that the ring is closed before the table checks for operations
     // still in flight.
-    driver: RefCell<Option<Driver>>,
+    driver: RefCell<Option<PrivateRing>>,
     workers: Option<RefCell<Workers>>,
     /// True if the port runs without a private ring.
     is_ringless: Cell<bool>,
-    table: RefCell<Table>,
+    table: RefCell<JobTable>,
 }
 
 /// A shared handle to the I/O operations of a core's disks. Each disk holds one, as does the core's
 /// event loop.
 #[derive(Clone)]
-pub struct IoPort(Rc<Shared>);
+pub struct IoPort(Rc<PortState>);
 
 impl Default for IoPort {
     fn default() -> Self {
@@ -429,7 +429,7 @@ impl IoPort {
     #[must_use]
     pub fn with_threads(bell: OwnedFd) -> Self {
         let workers = Some(RefCell::new(Workers::new(bell)));
-        Self(Rc::new(Shared { workers, is_ringless: Cell::new(true), ..Shared::default() }))
+        Self(Rc::new(PortState { workers, is_ringless: Cell::new(true), ..PortState::default() }))
     }
 
     /// Dispatches the queued operations to the port's worker threads, if it has any.
@@ -506,20 +506,20 @@ impl IoPort {
     pub fn drive(&self, wait: bool) -> io::Result<()> {
         let mut driver = self.0.driver.borrow_mut();
         if driver.is_none() && !self.0.is_ringless.get() {
-            *driver = Driver::new().ok();
+            *driver = PrivateRing::new().ok();
             self.0.is_ringless.set(driver.is_none());
         }
-        let idle = || io::Error::other("cannot wait for I/O: no operation is in flight");
+        let idle_error = || io::Error::other("cannot wait for I/O: no operation is in flight");
         let Some(driver) = &mut *driver else {
             return if self.0.table.borrow_mut().execute_all() || !wait {
                 Ok(())
             } else {
-                Err(idle())
+                Err(idle_error())
             };
         };
         driver.fill(&mut self.0.table.borrow_mut());
         if wait && driver.in_flight == 0 {
-            return Err(idle());
+            return Err(idle_error());
         }
         driver.submit_and_reap(&self.0.table, wait)
     }

@@ -65,9 +65,9 @@ fn callers_ring_runs_the_ports_operations() {
         submission_count += 1;
     }
     assert_eq!(submission_count, 2, "a write and a sync behind it");
-    let ended = world.inbox.borrow_mut().pop_front().unwrap();
-    ended.result.unwrap();
-    assert_eq!(ended.tag, 1);
+    let completed = world.inbox.borrow_mut().pop_front().unwrap();
+    completed.result.unwrap();
+    assert_eq!(completed.tag, 1);
     let mut bytes = [0; 8192];
     rustix::io::pread(&world.file, &mut bytes, 4096).unwrap();
     assert_eq!(bytes, [7; 8192]);
@@ -95,8 +95,8 @@ fn interruptions_are_retried_but_failures_are_not() {
         assert!(world.complete(token, -errno).is_none());
     }
     let token = world.next().token;
-    let ended = world.complete(token, -libc::EIO).unwrap();
-    assert_eq!(ended.result.unwrap_err().raw_os_error(), Some(libc::EIO));
+    let completed = world.complete(token, -libc::EIO).unwrap();
+    assert_eq!(completed.result.unwrap_err().raw_os_error(), Some(libc::EIO));
     assert!(!world.port.has_submissions());
 }
 
@@ -107,8 +107,8 @@ fn failed_sync_fails_its_write() {
     let token = world.next().token;
     assert!(world.complete(token, 4096).is_none());
     let token = world.next().token;
-    let ended = world.complete(token, -libc::EIO).unwrap();
-    assert!(ended.result.is_err());
+    let completed = world.complete(token, -libc::EIO).unwrap();
+    assert!(completed.result.is_err());
     assert!(!world.port.has_submissions());
 }
 
@@ -117,12 +117,12 @@ fn empty_transfer_ends_the_operation() {
     let world = World::new();
     world.start(1, world.read(4096));
     let token = world.next().token;
-    let ended = world.complete(token, 0).unwrap();
-    assert_eq!(ended.result.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+    let completed = world.complete(token, 0).unwrap();
+    assert_eq!(completed.result.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     world.start(2, world.write(4096, None));
     let token = world.next().token;
-    let ended = world.complete(token, 100).unwrap();
-    assert_eq!(ended.result.unwrap_err().kind(), io::ErrorKind::WriteZero);
+    let completed = world.complete(token, 100).unwrap();
+    assert_eq!(completed.result.unwrap_err().kind(), io::ErrorKind::WriteZero);
 }
 
 #[test]

@@ -35,12 +35,13 @@ impl Workers {
     /// The requirements of [`Call::execute`] must hold until [`Workers::poll`] returns the token,
     /// or indefinitely if the pool is dropped before that.
     pub(super) unsafe fn start(&mut self, token: u64, call: Call, in_flight: usize) {
-        let serve = |results: &Sender<_>, bell: &OwnedFd, (token, call): (u64, Call)| {
-            // SAFETY: guaranteed by the caller. Both notifications fail only if the receiver is
-            // gone.
-            let _ = results.send((token, unsafe { call.execute() }));
-            let _ = rustix::io::write(bell, &1_u64.to_ne_bytes());
-        };
+        let execute_and_notify =
+            |results: &Sender<_>, bell: &OwnedFd, (token, call): (u64, Call)| {
+                // SAFETY: guaranteed by the caller. Both notifications fail only if the receiver is
+                // gone.
+                let _ = results.send((token, unsafe { call.execute() }));
+                let _ = rustix::io::write(bell, &1_u64.to_ne_bytes());
+            };
         if self.thread_count < in_flight.min(THREAD_COUNT_MAX) {
             let (calls, results, bell) =
                 (self.calls.1.clone(), self.results.0.clone(), Arc::clone(&self.bell));
@@ -52,13 +53,13 @@ impl Workers {
                     {
                         let _ = rustix::thread::sched_setaffinity(None, &mask);
                     }
-                    calls.iter().for_each(|call| serve(&results, &bell, call));
+                    calls.iter().for_each(|call| execute_and_notify(&results, &bell, call));
                 });
             self.thread_count += usize::from(thread.is_ok());
         }
         if self.thread_count == 0 {
             // No thread could be spawned, so execute the call inline.
-            return serve(&self.results.0, &self.bell, (token, call));
+            return execute_and_notify(&self.results.0, &self.bell, (token, call));
         }
         self.calls.0.send((token, call)).expect("a receiver is kept");
     }

@@ -76,7 +76,7 @@ impl File {
     pub(super) fn write(&mut self, offset: usize, bytes: &[u8], now: u64) {
         assert!(offset + bytes.len() <= self.len());
         for (chunk, index) in bytes.chunks_exact(BLOCK_BYTES).zip(offset / BLOCK_BYTES..) {
-            self.add(index, chunk.into(), now, false);
+            self.push_version(index, chunk.into(), now, false);
         }
     }
 
@@ -97,8 +97,8 @@ impl File {
             if rng.bool() {
                 let mut block = vec![0; BLOCK_BYTES];
                 self.read(index * BLOCK_BYTES, &mut block);
-                mix_sectors(&mut block, chunk, rng);
-                self.add(index, block.into(), now, rng.bool());
+                copy_random_sectors(&mut block, chunk, rng);
+                self.push_version(index, block.into(), now, rng.bool());
             }
         }
     }
@@ -108,12 +108,12 @@ impl File {
         assert!(offset + bytes.len() <= self.len());
         for (chunk, index) in bytes.chunks_exact(BLOCK_BYTES).zip(offset / BLOCK_BYTES..) {
             if rng.bool() {
-                self.add(index, chunk.into(), now, false);
+                self.push_version(index, chunk.into(), now, false);
             }
         }
     }
 
-    fn add(&mut self, index: usize, bytes: Box<[u8]>, now: u64, is_doomed: bool) {
+    fn push_version(&mut self, index: usize, bytes: Box<[u8]>, now: u64, is_doomed: bool) {
         assert_eq!(bytes.len(), BLOCK_BYTES);
         let block = self.block(index);
         let versions = self.volatile.entry(index).or_default();
@@ -138,8 +138,8 @@ impl File {
     fn sync_block(&mut self, index: usize, started_at: u64) {
         let block = self.block(index);
         let versions = self.volatile.get_mut(&index).expect("the block has volatile versions");
-        let covers = |it: &Version| it.completed_at <= started_at && !it.is_doomed;
-        if let Some(newest) = versions.iter().rposition(covers) {
+        let is_covered = |it: &Version| it.completed_at <= started_at && !it.is_doomed;
+        if let Some(newest) = versions.iter().rposition(is_covered) {
             self.durable[block].copy_from_slice(&versions[newest].bytes);
             versions.drain(..=newest);
         }
@@ -175,16 +175,16 @@ impl File {
             let newest = newest.bytes.clone();
             versions.retain(|it| !it.is_doomed);
             let is_torn = !versions.is_empty() && rng.u8(..4) == 0;
-            let reached = rng.usize(0..=versions.len() - usize::from(is_torn));
-            if reached > 0 {
-                self.durable[block.clone()].copy_from_slice(&versions[reached - 1].bytes);
+            let persisted_count = rng.usize(0..=versions.len() - usize::from(is_torn));
+            if persisted_count > 0 {
+                self.durable[block.clone()].copy_from_slice(&versions[persisted_count - 1].bytes);
             }
             if is_torn {
-                let bytes = &versions[reached].bytes;
-                mix_sectors(&mut self.durable[block.clone()], bytes, rng);
+                let bytes = &versions[persisted_count].bytes;
+                copy_random_sectors(&mut self.durable[block.clone()], bytes, rng);
             }
             let sectors = self.durable[block].chunks(SECTOR_BYTES).zip(newest.chunks(SECTOR_BYTES));
-            let lost = sectors.filter(|(kept, wanted)| kept != wanted).count();
+            let lost = sectors.filter(|(surviving, written)| surviving != written).count();
             counts.lost_sector_count += lost as u64;
             counts.torn_block_count += u64::from(is_torn && lost > 0);
             counts.lost_block_count += u64::from(!is_torn && lost > 0);
@@ -195,7 +195,7 @@ impl File {
     /// Applies a torn write, interrupted by a crash: each sector is either old or new.
     pub(super) fn tear(&mut self, offset: usize, bytes: &[u8], rng: &mut Rng) {
         assert!(self.volatile.is_empty(), "only durable data remains after a crash");
-        mix_sectors(&mut self.durable[offset..offset + bytes.len()], bytes, rng);
+        copy_random_sectors(&mut self.durable[offset..offset + bytes.len()], bytes, rng);
     }
 
     /// Flips one bit in the durable contents and in all volatile versions.
@@ -215,7 +215,7 @@ impl File {
 }
 
 /// Copies each sector with probability one half.
-fn mix_sectors(into: &mut [u8], from: &[u8], rng: &mut Rng) {
+fn copy_random_sectors(into: &mut [u8], from: &[u8], rng: &mut Rng) {
     for (into, from) in into.chunks_mut(SECTOR_BYTES).zip(from.chunks(SECTOR_BYTES)) {
         if rng.bool() {
             into.copy_from_slice(&from[..into.len()]);

@@ -246,8 +246,8 @@ impl SimulatedDisk {
     /// bytes.
     pub fn flip_random_bit(&self, rng: &mut Rng) -> Option<(FileId, u64)> {
         let files = self.files();
-        let all_bytes: u64 = files.iter().map(|(_, bytes)| bytes).sum();
-        let mut at = if all_bytes == 0 { return None } else { rng.u64(..all_bytes) };
+        let total_bytes: u64 = files.iter().map(|(_, bytes)| bytes).sum();
+        let mut at = if total_bytes == 0 { return None } else { rng.u64(..total_bytes) };
         for (file, bytes) in files {
             if at < bytes {
                 self.flip_bit(file, at, rng.u8(..8));
@@ -302,7 +302,7 @@ impl SimulatedDisk {
     }
 
     /// Returns the shared state if this handle belongs to the current epoch.
-    fn live(&self) -> Option<RefMut<'_, DiskState>> {
+    fn live_state(&self) -> Option<RefMut<'_, DiskState>> {
         let world = self.world.borrow_mut();
         (world.epoch == self.epoch.get()).then_some(world)
     }
@@ -314,30 +314,30 @@ fn index(offset: u64) -> usize {
 
 impl Disk for SimulatedDisk {
     fn start(&mut self, op: Op) -> OpId {
-        match self.live() {
+        match self.live_state() {
             Some(mut world) => world.start(op),
             None => self.world.borrow_mut().new_id(),
         }
     }
 
     fn poll(&mut self) -> Option<Completion> {
-        self.live()?.poll()
+        self.live_state()?.poll()
     }
 
     fn wait(&mut self) -> io::Result<()> {
-        let Some(mut world) = self.live() else {
+        let Some(mut world) = self.live_state() else {
             return Err(io::Error::other("the disk handle predates a simulated crash"));
         };
         world.wait()
     }
 
     fn read_now(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()> {
-        let Some(mut world) = self.live() else { return Err(Errno::IO.into()) };
+        let Some(mut world) = self.live_state() else { return Err(Errno::IO.into()) };
         world.read_now(file, offset, buffer)
     }
 
     fn free_some(&mut self, bytes: u64) -> bool {
-        self.live().is_some_and(|mut world| {
+        self.live_state().is_some_and(|mut world| {
             world.unfreed_bytes = world.unfreed_bytes.saturating_sub(bytes);
             world.unfreed_bytes > 0
         })

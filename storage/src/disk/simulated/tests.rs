@@ -55,7 +55,7 @@ fn error_of(completion: &Completion) -> Option<i32> {
 }
 
 /// Returns the first byte of each block of the file.
-fn firsts(disk: &SimulatedDisk) -> Vec<u8> {
+fn first_bytes(disk: &SimulatedDisk) -> Vec<u8> {
     disk.bytes(FILE).unwrap().chunks(BLOCK_BYTES).map(|it| it[0]).collect()
 }
 
@@ -128,7 +128,7 @@ fn unsynced_write_is_kept_lost_or_torn() {
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 8);
         done(&mut disk, write(0, filled(8, 3), false));
-        assert_eq!(firsts(&disk), [3; 8]);
+        assert_eq!(first_bytes(&disk), [3; 8]);
         disk.crash();
         for block in disk.bytes(FILE).unwrap().chunks(BLOCK_BYTES) {
             let new_count = block.iter().filter(|it| **it == 3).count();
@@ -182,7 +182,7 @@ fn sync_covers_writes_completed_before_it() {
         }
         disk.crash();
         assert!(disk.bytes(FILE).unwrap()[..BLOCK_BYTES].iter().all(|it| *it == 1));
-        later_was_lost |= firsts(&disk)[1] == 0;
+        later_was_lost |= first_bytes(&disk)[1] == 0;
     }
     assert!(later_was_lost);
 }
@@ -214,7 +214,7 @@ fn durable_write_makes_itself_durable_and_nothing_else() {
         done(&mut disk, write(1, filled(1, 2), true));
         disk.crash();
         assert!(disk.bytes(FILE).unwrap()[BLOCK_BYTES..].iter().all(|it| *it == 2));
-        neighbour_was_lost |= firsts(&disk)[0] == 0;
+        neighbour_was_lost |= first_bytes(&disk)[0] == 0;
     }
     assert!(neighbour_was_lost);
 }
@@ -256,7 +256,7 @@ fn crash_drops_in_flight_operations() {
     // A handle cloned after the crash works.
     let mut next = disk.clone();
     done(&mut next, write(0, filled(1, 4), true));
-    assert_eq!(firsts(&disk), [4]);
+    assert_eq!(first_bytes(&disk), [4]);
 }
 
 /// After a crash, a file that was being created may be absent, short or complete.
@@ -300,7 +300,7 @@ fn replaced_file_is_empty_and_durable() {
     done(&mut disk, create(3));
     disk.crash();
     assert_eq!(disk.files(), [(FILE, 3 * BLOCK)]);
-    assert_eq!(firsts(&disk), [0; 3]);
+    assert_eq!(first_bytes(&disk), [0; 3]);
 }
 
 #[test]
@@ -352,13 +352,13 @@ fn failed_sync_loses_its_blocks_permanently() {
         assert_eq!(error_of(&run(&mut disk, SYNC)), Some(libc::EIO));
         disk.set_faults(Faults::NONE);
         done(&mut disk, SYNC);
-        assert_eq!(firsts(&disk), [4; 8]);
-        let forgotten = disk.counts().doomed_block_count;
+        assert_eq!(first_bytes(&disk), [4; 8]);
+        let doomed = disk.counts().doomed_block_count;
         disk.crash();
-        let gone = firsts(&disk).iter().filter(|it| **it == 0).count() as u64;
-        assert_eq!(gone, forgotten);
-        assert_eq!(disk.counts().lost_block_count, forgotten);
-        lost += gone;
+        let zeroed_count = first_bytes(&disk).iter().filter(|it| **it == 0).count() as u64;
+        assert_eq!(zeroed_count, doomed);
+        assert_eq!(disk.counts().lost_block_count, doomed);
+        lost += zeroed_count;
     }
     assert!(lost > SEED_COUNT);
 }
@@ -377,9 +377,9 @@ fn failed_write_may_be_partially_applied() {
         assert_eq!(error_of(&failed), Some(libc::EIO));
         assert!(failed.buffer.is_some());
         assert_eq!(disk.counts().failed_write_count, 1);
-        let seen = firsts(&disk)[0];
+        let seen = first_bytes(&disk)[0];
         disk.crash();
-        outcomes.insert((seen, firsts(&disk)[0]));
+        outcomes.insert((seen, first_bytes(&disk)[0]));
     }
     assert_eq!(outcomes, BTreeSet::from([(0, 0), (4, 0), (4, 4)]));
 }
@@ -436,10 +436,10 @@ fn killed_process_keeps_unsynced_writes() {
         disk.start(write(1, filled(1, 2), true));
         disk.kill();
         assert!(disk.wait().is_err());
-        assert_eq!(firsts(&disk)[0], 1);
-        in_flight_seen |= firsts(&disk)[1] == 2;
+        assert_eq!(first_bytes(&disk)[0], 1);
+        in_flight_seen |= first_bytes(&disk)[1] == 2;
         disk.crash();
-        lost_later |= firsts(&disk)[0] == 0;
+        lost_later |= first_bytes(&disk)[0] == 0;
     }
     assert!(in_flight_seen);
     assert!(lost_later);
@@ -474,16 +474,16 @@ fn image_reproduces_the_durable_disk() {
     done(&mut disk, write(0, filled(1, 1), true));
     done(&mut disk, write(1, filled(1, 2), false));
     let image = disk.snapshot_image();
-    let copies: Vec<SimulatedDisk> =
+    let disks: Vec<SimulatedDisk> =
         (0..2).map(|seed| SimulatedDisk::from_image(seed, Faults::NONE, &image)).collect();
-    for copy in &copies {
+    for copy in &disks {
         assert_eq!(copy.files(), [(FILE, 2 * BLOCK)]);
-        assert_eq!(firsts(copy), [1, 0]);
+        assert_eq!(first_bytes(copy), [1, 0]);
     }
-    copies[0].remove(FILE);
-    copies[0].put(FileId(7), vec![1; 10]);
-    assert_eq!(copies[0].files(), [(FileId(7), 10)]);
-    assert_eq!(copies[1].files(), [(FILE, 2 * BLOCK)]);
+    disks[0].remove(FILE);
+    disks[0].put(FileId(7), vec![1; 10]);
+    assert_eq!(disks[0].files(), [(FileId(7), 10)]);
+    assert_eq!(disks[1].files(), [(FILE, 2 * BLOCK)]);
 }
 
 /// Runs a random workload that triggers every kind of event.

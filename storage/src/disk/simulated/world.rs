@@ -29,7 +29,7 @@ struct InFlight {
     op: Op,
     started_at: u64,
     /// The error with which the operation will fail, if that was decided at submission.
-    refusal: Option<io::Error>,
+    rejection: Option<io::Error>,
     /// True for a read whose buffer is already filled.
     is_filled: bool,
 }
@@ -108,16 +108,16 @@ impl DiskState {
         let id = self.new_id();
         self.assert_order(&op);
         self.count(&op);
-        let refusal = self.refusal(&op);
-        let mut it = InFlight { id, op, started_at: self.now, refusal, is_filled: false };
+        let rejection = self.rejection(&op);
+        let mut item = InFlight { id, op, started_at: self.now, rejection, is_filled: false };
         // A read may or may not see a concurrent write, so fill the buffer either now or on
         // completion.
-        let is_filled = self.rng.bool() && it.refusal.is_none();
-        if let Op::Read { file, offset, buffer } = &mut it.op
+        let is_filled = self.rng.bool() && item.rejection.is_none();
+        if let Op::Read { file, offset, buffer } = &mut item.op
             && is_filled
         {
-            self.fill(*file, *offset, buffer);
-            it.is_filled = true;
+            self.fill_buffer(*file, *offset, buffer);
+            item.is_filled = true;
         }
         let mut completes_at = self.now + self.rng.u64(1..=POLL_COUNT_MAX);
         if self.chance(self.faults.slow_operation) {
@@ -125,8 +125,8 @@ impl DiskState {
             self.counts.slow_count += 1;
         }
         let tiebreak = self.rng.u64(..);
-        self.record_event(&it.op, id, completes_at);
-        self.in_flight.insert((completes_at, tiebreak, id), it);
+        self.record_event(&item.op, id, completes_at);
+        self.in_flight.insert((completes_at, tiebreak, id), item);
         id
     }
 
@@ -158,15 +158,15 @@ impl DiskState {
         if self.is_power_lost() {
             return Err(Errno::IO.into());
         }
-        if let Some(refusal) = self.read_refusal(file, offset, buffer.len()) {
-            return Err(refusal);
+        if let Some(rejection) = self.read_rejection(file, offset, buffer.len()) {
+            return Err(rejection);
         }
         if self.chance(self.faults.read_failure) {
             self.counts.failed_read_count += 1;
             return Err(Errno::IO.into());
         }
-        self.fill(file, offset, buffer);
-        self.mix(&[u64::from(file.0), offset, xxh3_64(buffer)]);
+        self.fill_buffer(file, offset, buffer);
+        self.hash_values(&[u64::from(file.0), offset, xxh3_64(buffer)]);
         Ok(())
     }
 
@@ -179,10 +179,10 @@ impl DiskState {
                 file.crash(&mut self.rng, &mut self.counts);
             }
         }
-        for it in std::mem::take(&mut self.in_flight).into_values() {
+        for item in std::mem::take(&mut self.in_flight).into_values() {
             self.counts.dropped_count += 1;
-            if it.refusal.is_none() {
-                self.interrupt_one(it.op, end);
+            if item.rejection.is_none() {
+                self.interrupt_one(item.op, end);
             }
         }
         self.epoch += 1;
@@ -190,7 +190,7 @@ impl DiskState {
         self.power_lost_at = None;
         self.counts.crash_count += u64::from(end == Interruption::Crash);
         self.counts.kill_count += u64::from(end == Interruption::Kill);
-        self.mix(&[self.epoch, self.counts.lost_sector_count]);
+        self.hash_values(&[self.epoch, self.counts.lost_sector_count]);
     }
 
     /// Applies a random part of an operation that was interrupted.
@@ -243,39 +243,39 @@ impl DiskState {
             if entry.key().0 > self.now {
                 break;
             }
-            let it = entry.remove();
-            self.end(it);
+            let item = entry.remove();
+            self.end(item);
         }
     }
 
     /// Executes an operation that is due, and queues its completion.
-    fn end(&mut self, mut it: InFlight) {
-        let result = match it.refusal.take() {
-            Some(refusal) => Err(refusal),
-            None => self.execute(&mut it),
+    fn end(&mut self, mut item: InFlight) {
+        let result = match item.rejection.take() {
+            Some(rejection) => Err(rejection),
+            None => self.execute(&mut item),
         };
-        self.record_event(&it.op, it.id, u64::from(result.is_ok()));
-        let buffer = match it.op {
+        self.record_event(&item.op, item.id, u64::from(result.is_ok()));
+        let buffer = match item.op {
             Op::Write { buffer, .. } | Op::Read { buffer, .. } => Some(buffer),
             Op::Create { .. } | Op::Sync { .. } | Op::Delete { .. } => None,
         };
-        self.completed.push_back(Completion { id: it.id, result, buffer });
+        self.completed.push_back(Completion { id: item.id, result, buffer });
     }
 
-    fn execute(&mut self, it: &mut InFlight) -> io::Result<()> {
-        match &mut it.op {
+    fn execute(&mut self, item: &mut InFlight) -> io::Result<()> {
+        match &mut item.op {
             Op::Create { file, bytes, .. } => self.create(*file, *bytes),
             Op::Write { file, offset, buffer, is_durable } => {
                 self.write(*file, *offset, buffer, *is_durable)
             }
-            Op::Sync { file } => self.sync(*file, it.started_at),
+            Op::Sync { file } => self.sync(*file, item.started_at),
             Op::Read { file, offset, buffer } => {
                 if self.chance(self.faults.read_failure) {
                     self.counts.failed_read_count += 1;
                     return Err(Errno::IO.into());
                 }
-                if !it.is_filled {
-                    self.fill(*file, *offset, buffer);
+                if !item.is_filled {
+                    self.fill_buffer(*file, *offset, buffer);
                 }
                 Ok(())
             }
@@ -290,7 +290,7 @@ impl DiskState {
 
     fn create(&mut self, file: FileId, bytes: u64) -> io::Result<()> {
         let others = self.files.iter().filter(|(id, _)| **id != file);
-        let used_bytes: u64 = others.map(|(_, it)| it.len() as u64).sum();
+        let used_bytes: u64 = others.map(|(_, item)| item.len() as u64).sum();
         self.files.remove(&file);
         if self.faults.capacity_bytes.is_some_and(|capacity| used_bytes + bytes > capacity) {
             self.counts.full_count += 1;
@@ -303,7 +303,7 @@ impl DiskState {
     fn write(&mut self, id: FileId, offset: u64, bytes: &[u8], is_durable: bool) -> io::Result<()> {
         let has_failed = self.chance(self.faults.write_failure)
             || (is_durable && self.chance(self.faults.sync_failure));
-        let used_bytes: u64 = self.files.values().map(|it| it.len() as u64).sum();
+        let used_bytes: u64 = self.files.values().map(|item| item.len() as u64).sum();
         let is_full = self.faults.capacity_bytes.is_some_and(|capacity| used_bytes >= capacity);
         let file = self.files.get_mut(&id).expect("a file is not removed while it is written");
         let offset = to_usize(offset);
@@ -339,12 +339,12 @@ impl DiskState {
 
     /// Fills a buffer with the contents after all completed writes, plus random blocks of in-flight
     /// writes.
-    fn fill(&mut self, id: FileId, offset: u64, buffer: &mut Buffer) {
+    fn fill_buffer(&mut self, id: FileId, offset: u64, buffer: &mut Buffer) {
         let file = self.files.get(&id).expect("a file outlives its reads");
         let start = to_usize(offset);
         file.read(start, buffer);
-        for it in self.in_flight.values().filter(|it| it.refusal.is_none()) {
-            let Op::Write { file, offset, buffer: bytes, .. } = &it.op else { continue };
+        for item in self.in_flight.values().filter(|item| item.rejection.is_none()) {
+            let Op::Write { file, offset, buffer: bytes, .. } = &item.op else { continue };
             if *file != id {
                 continue;
             }
@@ -361,47 +361,52 @@ impl DiskState {
     /// Fills the buffers of reads that were submitted before their file was removed.
     fn fill_reads_of(&mut self, id: FileId) {
         let mut in_flight = std::mem::take(&mut self.in_flight);
-        for it in in_flight.values_mut().filter(|it| it.refusal.is_none() && !it.is_filled) {
-            if let Op::Read { file, offset, buffer } = &mut it.op
+        for item in
+            in_flight.values_mut().filter(|item| item.rejection.is_none() && !item.is_filled)
+        {
+            if let Op::Read { file, offset, buffer } = &mut item.op
                 && *file == id
             {
-                self.fill(id, *offset, buffer);
-                it.is_filled = true;
+                self.fill_buffer(id, *offset, buffer);
+                item.is_filled = true;
             }
         }
         self.in_flight = in_flight;
     }
 
     /// Returns the in-flight operations on a file, excluding those already known to fail.
-    fn on_file(&self, file: FileId) -> impl Iterator<Item = &InFlight> {
-        self.in_flight.values().filter(move |it| it.op.file() == file && it.refusal.is_none())
+    fn operations_on(&self, file: FileId) -> impl Iterator<Item = &InFlight> {
+        self.in_flight
+            .values()
+            .filter(move |item| item.op.file() == file && item.rejection.is_none())
     }
 
     /// Returns the error for an operation that cannot succeed, in cases that are not a bug in the
     /// caller.
-    fn refusal(&self, op: &Op) -> Option<io::Error> {
+    fn rejection(&self, op: &Op) -> Option<io::Error> {
         match op {
             Op::Create { .. } => None,
-            Op::Read { file, offset, buffer } => self.read_refusal(*file, *offset, buffer.len()),
+            Op::Read { file, offset, buffer } => self.read_rejection(*file, *offset, buffer.len()),
             Op::Delete { file } | Op::Sync { file } | Op::Write { file, .. } => {
-                self.file_refusal(*file)
+                self.file_rejection(*file)
             }
         }
     }
 
     /// Returns `ENOENT` if the file does not exist, or is being created or removed.
-    fn file_refusal(&self, file: FileId) -> Option<io::Error> {
-        let is_changing = |it: &InFlight| matches!(it.op, Op::Create { .. } | Op::Delete { .. });
-        let is_changing = self.on_file(file).any(is_changing);
+    fn file_rejection(&self, file: FileId) -> Option<io::Error> {
+        let is_changing =
+            |item: &InFlight| matches!(item.op, Op::Create { .. } | Op::Delete { .. });
+        let is_changing = self.operations_on(file).any(is_changing);
         (is_changing || !self.files.contains_key(&file)).then(|| Errno::NOENT.into())
     }
 
-    fn read_refusal(&self, id: FileId, offset: u64, len: usize) -> Option<io::Error> {
+    fn read_rejection(&self, id: FileId, offset: u64, len: usize) -> Option<io::Error> {
         assert!(offset.is_multiple_of(BLOCK_BYTES as u64));
         assert!(len.is_multiple_of(BLOCK_BYTES));
         assert!(len > 0);
-        if let Some(refusal) = self.file_refusal(id) {
-            return Some(refusal);
+        if let Some(rejection) = self.file_rejection(id) {
+            return Some(rejection);
         }
         let file_len = self.files.get(&id).map_or(0, File::len) as u64;
         let is_inside = offset.checked_add(len as u64).is_some_and(|end| end <= file_len);
@@ -415,12 +420,13 @@ impl DiskState {
                 assert!(*bytes > 0);
                 assert!(bytes.is_multiple_of(BLOCK_BYTES as u64));
                 // A read of a removed file does not conflict with a new file of the same name.
-                let is_gone = !self.files.contains_key(file);
-                let is_quiet = self.on_file(*file).all(|it| is_gone && it.is_filled);
+                let is_removed = !self.files.contains_key(file);
+                let is_quiet = self.operations_on(*file).all(|item| is_removed && item.is_filled);
                 assert!(is_quiet, "cannot create a file with operations in flight");
             }
             Op::Delete { file } => {
-                let is_quiet = self.on_file(*file).all(|it| matches!(it.op, Op::Read { .. }));
+                let is_quiet =
+                    self.operations_on(*file).all(|item| matches!(item.op, Op::Read { .. }));
                 assert!(
                     is_quiet,
                     "cannot remove a file with operations other than reads in flight"
@@ -470,12 +476,12 @@ impl DiskState {
             Op::Read { offset, buffer, .. } => (4, *offset, xxh3_64(buffer)),
             Op::Delete { .. } => (5, 0, 0),
         };
-        self.mix(&[self.now, id.0, kind, u64::from(op.file().0), offset, bytes, outcome]);
+        self.hash_values(&[self.now, id.0, kind, u64::from(op.file().0), offset, bytes, outcome]);
     }
 
-    fn mix(&mut self, words: &[u64]) {
-        for word in words {
-            self.event_hash = xxh3_64_with_seed(&word.to_le_bytes(), self.event_hash);
+    fn hash_values(&mut self, inputs: &[u64]) {
+        for value in inputs {
+            self.event_hash = xxh3_64_with_seed(&value.to_le_bytes(), self.event_hash);
         }
     }
 }

@@ -20,14 +20,14 @@ impl Run {
             (contract::token_of(key), Mutation::new(key, value, version))
         });
         let mutations: Vec<_> = mutations.collect();
-        self.done.writes += 1;
+        self.tally.writes += 1;
         match self.store.admit(&mutations, self.now) {
             Ok(()) => self.store.apply_all(&mutations, self.now),
-            Err(Error::Busy(_)) => return self.done.refused += 1,
-            Err(Error::DiskFull) => return self.done.full += 1,
+            Err(Error::Busy(_)) => return self.tally.refused += 1,
+            Err(Error::DiskFull) => return self.tally.full += 1,
             Err(Error::LogFailed) => return assert!(self.store.has_failed()),
             // Segments are small in these tests.
-            Err(Error::TooLarge { .. }) => return self.done.refused += 1,
+            Err(Error::TooLarge { .. }) => return self.tally.refused += 1,
             Err(error) => panic!("{error}"),
         }
         let position = self.store.appended();
@@ -35,7 +35,7 @@ impl Run {
         for (key, written) in written {
             self.model.entry(key).or_default().later.push((position, written));
         }
-        self.done.batches += 1;
+        self.tally.batches += 1;
     }
 
     /// Checks that each batch is present either completely or not at all, ignoring keys deleted
@@ -43,8 +43,11 @@ impl Run {
     pub(super) fn check_batches(&mut self, found: &BTreeMap<Vec<u8>, Version>) {
         for (first, keys) in std::mem::take(&mut self.batches) {
             let versions: Vec<_> = keys.iter().filter_map(|key| found.get(key)).collect();
-            let there = versions.iter().filter(|version| ***version >= first).count();
-            assert!(there == 0 || there == versions.len(), "{there} of {versions:?} from {first}");
+            let present_count = versions.iter().filter(|version| ***version >= first).count();
+            assert!(
+                present_count == 0 || present_count == versions.len(),
+                "{present_count} of {versions:?} from {first}"
+            );
         }
     }
 }

@@ -55,14 +55,14 @@ impl History {
     /// Returns the states that the key may have after a crash.
     fn possible_after_crash(&self) -> Vec<Option<Written>> {
         let later = self.later.iter().map(|(_, written)| written);
-        let unsure = self.maybe.iter().chain(later).cloned().map(Some);
-        [self.acknowledged.clone()].into_iter().chain(unsure).collect()
+        let uncertain = self.maybe.iter().chain(later).cloned().map(Some);
+        [self.acknowledged.clone()].into_iter().chain(uncertain).collect()
     }
 }
 
 /// Event counters, used to fail a run that exercised nothing.
 #[derive(Clone, Copy, Debug, Default)]
-struct Done {
+struct Tally {
     writes: u64,
     batches: u64,
     refused: u64,
@@ -81,7 +81,7 @@ struct Done {
     purge: u64,
 }
 
-impl Done {
+impl Tally {
     fn add(&mut self, other: &Self) {
         self.writes += other.writes;
         self.batches += other.batches;
@@ -122,7 +122,7 @@ struct Run {
     key_count: u32,
     value_bytes_max: usize,
     flips: bool,
-    done: Done,
+    tally: Tally,
 }
 
 impl Run {
@@ -164,11 +164,11 @@ impl Run {
             clock: 0,
             version: 0,
             flips,
-            done: Done::default(),
+            tally: Tally::default(),
         }
     }
 
-    fn run(mut self) -> Done {
+    fn run(mut self) -> Tally {
         for _ in 0..self.rng.u8(1..6) {
             self.choose_faults();
             // Some crashes occur before the recovered segment is sealed, which takes longer after a
@@ -188,7 +188,7 @@ impl Run {
             }
             self.crash();
         }
-        self.done
+        self.tally
     }
 
     fn choose_faults(&mut self) {
@@ -248,15 +248,15 @@ impl Run {
 
     fn write_long(&mut self) {
         let len = self.rng.usize(4_000..12_000);
-        self.write_of(len);
+        self.write_with_len(len);
     }
 
     fn write(&mut self) {
         let len = self.rng.usize(..self.value_bytes_max);
-        self.write_of(len);
+        self.write_with_len(len);
     }
 
-    fn write_of(&mut self, len: usize) {
+    fn write_with_len(&mut self, len: usize) {
         let key = self.key();
         let value: Vec<u8> = std::iter::repeat_with(|| self.rng.u8(..)).take(len).collect();
         let ttl = Duration::from_millis(self.rng.u64(1..500));
@@ -274,15 +274,15 @@ impl Run {
     fn apply(&mut self, key: Vec<u8>, written: Written) {
         let mutation = Mutation::new(&key, written.value.as_deref(), written.version)
             .with_expiry(written.expires_at);
-        self.done.writes += 1;
+        self.tally.writes += 1;
         match self.store.apply(contract::token_of(&key), &mutation, self.now) {
             Ok(applied) => {
                 assert!(matches!(applied, Applied::Won { .. }), "a new version wins");
                 let position = self.store.appended();
                 self.model.entry(key).or_default().later.push((position, written));
             }
-            Err(Error::Busy(_)) => self.done.refused += 1,
-            Err(Error::DiskFull) => self.done.full += 1,
+            Err(Error::Busy(_)) => self.tally.refused += 1,
+            Err(Error::DiskFull) => self.tally.full += 1,
             Err(Error::LogFailed) => assert!(self.store.has_failed()),
             Err(error) => panic!("{error}"),
         }
@@ -293,8 +293,8 @@ impl Run {
         if self.store.clear(version).is_ok() {
             let position = self.store.appended();
             for history in self.model.values_mut() {
-                let gone = Written { version, value: None, expires_at: None };
-                history.later.push((position, gone));
+                let deleted = Written { version, value: None, expires_at: None };
+                history.later.push((position, deleted));
             }
         }
     }
@@ -306,8 +306,8 @@ impl Run {
         through.timestamp.0 -= self.rng.u64(..500);
         match self.store.promise(through) {
             Ok(()) => self.promises.push((self.store.appended(), through)),
-            Err(Error::Busy(_)) => self.done.refused += 1,
-            Err(Error::DiskFull) => self.done.full += 1,
+            Err(Error::Busy(_)) => self.tally.refused += 1,
+            Err(Error::DiskFull) => self.tally.full += 1,
             Err(Error::LogFailed) => assert!(self.store.has_failed()),
             Err(error) => panic!("{error}"),
         }
@@ -330,14 +330,14 @@ impl Run {
         let count = self.promises.iter().take_while(|(at, _)| *at <= durable).count();
         for (_, through) in self.promises.drain(..count) {
             self.promised = self.promised.max(through);
-            self.done.promised += 1;
+            self.tally.promised += 1;
         }
         for history in self.model.values_mut() {
             let count = history.later.iter().take_while(|(at, _)| *at <= durable).count();
             for (_, written) in history.later.drain(..count) {
                 history.acknowledged = Some(written);
                 history.maybe.clear();
-                self.done.acknowledged += 1;
+                self.tally.acknowledged += 1;
             }
         }
     }
@@ -346,12 +346,12 @@ impl Run {
     fn value(&mut self, key: &[u8]) -> Option<Option<(Version, Vec<u8>)>> {
         let token = contract::token_of(key);
         loop {
-            self.done.reads += 1;
+            self.tally.reads += 1;
             let found = self.store.get(token, key, self.now).record();
             if let Ok(record) = found {
                 return Some(record.map(|record| (record.version, record.value.to_vec())));
             }
-            self.done.loads += 1;
+            self.tally.loads += 1;
             let ticket = self.store.load(token, key);
             let result = self.wait_for(ticket);
             let record = self.store.get(token, key, self.now).record();
@@ -404,8 +404,8 @@ impl Run {
             });
             if history.later.is_empty() {
                 // A state that was exposed to a client must survive.
-                let shown = History { acknowledged: state.clone(), ..History::default() };
-                self.model.insert(key, shown);
+                let exposed = History { acknowledged: state.clone(), ..History::default() };
+                self.model.insert(key, exposed);
             }
         } else {
             let can_fail = self.disk.faults().read_failure > 0.0 || self.flips;
@@ -415,9 +415,9 @@ impl Run {
 
     fn crash(&mut self) {
         let stats = self.store.log_stats().expect("it has a log");
-        self.done.compacted += stats.compacted_bytes;
-        self.done.failed_logs += stats.failed_count;
-        self.done.crashes += 1;
+        self.tally.compacted += stats.compacted_bytes;
+        self.tally.failed_logs += stats.failed_count;
+        self.tally.crashes += 1;
         if self.rng.u8(..6) == 0 {
             self.disk.set_faults(Faults::NONE);
             self.store.close();
@@ -441,7 +441,7 @@ impl Run {
             Ok(opened) => opened,
             // The corruption hit the format version, or a blank file that was being created.
             Err(OpenFailure::UnknownFormat { .. } | OpenFailure::Size { .. }) if is_flipped => {
-                return self.start_over();
+                return self.reset();
             }
             Err(error) => panic!("{error}: {:?}", std::error::Error::source(&error)),
         };
@@ -454,7 +454,7 @@ impl Run {
         // A flipped bit in the last commit is indistinguishable from a torn write.
         let is_cut = is_flipped && recovered.torn_bytes > 0;
         let is_damaged = !recovered.damages.is_empty() || is_cut;
-        self.done.damaged += u64::from(is_damaged);
+        self.tally.damaged += u64::from(is_damaged);
         self.check_promise(is_damaged);
         self.check_keys(is_damaged, is_flipped);
         if !is_flipped {
@@ -478,7 +478,7 @@ impl Run {
                 }
                 let (disk, setup) = (self.disk.clone(), self.setup.clone());
                 let opened = FileStorage::open(disk, setup, &self.options, self.now);
-                self.done.cut_short += u64::from(opened.is_err());
+                self.tally.cut_short += u64::from(opened.is_err());
                 // Operations from before the crash may still run, but have no effect.
                 self.disk.crash();
                 self.disk.set_faults(Faults::NONE);
@@ -490,7 +490,7 @@ impl Run {
 
     /// Records unacknowledged writes as possible states, without reading anything.
     fn continue_unchecked(&mut self) {
-        self.done.blind += 1;
+        self.tally.blind += 1;
         for history in self.model.values_mut() {
             let later = std::mem::take(&mut history.later);
             history.maybe.extend(later.into_iter().map(|(_, written)| written));
@@ -508,7 +508,7 @@ impl Run {
         (self.promised, self.promised_maybe) = (promised, Version::ZERO);
     }
 
-    fn start_over(&mut self) {
+    fn reset(&mut self) {
         self.disk = SimulatedDisk::new(self.rng.u64(..), Faults::NONE);
         let (disk, setup) = (self.disk.clone(), self.setup.clone());
         let opened = FileStorage::open(disk, setup, &self.options, self.now);
@@ -543,7 +543,7 @@ impl Run {
                 self.model.remove(&key);
                 continue;
             };
-            self.done.lost += u64::from(Some(&chosen) != states.last());
+            self.tally.lost += u64::from(Some(&chosen) != states.last());
             if let Some((version, _)) = found {
                 versions.insert(key.clone(), version);
             }
@@ -555,7 +555,7 @@ impl Run {
         self.check_batches(&versions);
         if is_damaged || is_flipped {
             // Keys resurrected by corruption are not checked further.
-            self.start_over();
+            self.reset();
         }
     }
 
@@ -581,9 +581,9 @@ impl Run {
 
     fn check_live_bytes(&self) {
         let mut live: BTreeMap<u32, u64> = BTreeMap::new();
-        self.store.index.walk(0, u64::MAX, usize::MAX, &mut |_, known| {
-            let bytes = record_bytes(known.payload_bytes as usize) as u64;
-            *live.entry(known.location.file.0).or_default() += bytes;
+        self.store.index.walk(0, u64::MAX, usize::MAX, &mut |_, indexed| {
+            let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
+            *live.entry(indexed.location.file.0).or_default() += bytes;
         });
         for (number, file) in self.store.log.files.iter().enumerate() {
             let expected = live.get(&(number as u32)).copied().unwrap_or(0);
@@ -592,7 +592,7 @@ impl Run {
     }
 }
 
-fn run_seed(seed: u64) -> Done {
+fn run_seed(seed: u64) -> Tally {
     let outcome = std::panic::catch_unwind(|| Run::new(seed).run());
     outcome.unwrap_or_else(|panic| {
         let commit = option_env!("GITHUB_SHA").unwrap_or("this commit");
@@ -625,42 +625,42 @@ fn acknowledged_writes_survive_crashes() {
     let count = seed_count();
     let first = number("FIRST_SEED").unwrap_or(0);
     let threads = std::thread::available_parallelism().map_or(1, usize::from) as u64;
-    let done = std::thread::scope(|scope| {
+    let tally = std::thread::scope(|scope| {
         let workers: Vec<_> = (0..threads)
             .map(|thread| {
                 scope.spawn(move || {
-                    let mut done = Done::default();
+                    let mut tally = Tally::default();
                     let seeds = (first..first + count).filter(|seed| seed % threads == thread);
-                    seeds.for_each(|seed| done.add(&run_seed(seed)));
-                    done
+                    seeds.for_each(|seed| tally.add(&run_seed(seed)));
+                    tally
                 })
             })
             .collect();
-        let mut done = Done::default();
+        let mut tally = Tally::default();
         for worker in workers {
             match worker.join() {
-                Ok(part) => done.add(&part),
+                Ok(part) => tally.add(&part),
                 Err(panic) => std::panic::resume_unwind(panic),
             }
         }
-        done
+        tally
     });
-    println!("{count} seeds: {done:?}");
-    assert!(done.crashes >= count);
+    println!("{count} seeds: {tally:?}");
+    assert!(tally.crashes >= count);
     if count >= 1_000 {
         for (what, amount) in [
-            ("acknowledged", done.acknowledged),
-            ("lost without being acknowledged", done.lost),
-            ("promises", done.promised),
-            ("several written as one", done.batches),
-            ("loads", done.loads),
-            ("failed logs", done.failed_logs),
-            ("full disks", done.full),
-            ("damaged logs", done.damaged),
-            ("compacted bytes", done.compacted),
-            ("forgotten", done.purge),
-            ("crashes before anything was read", done.blind),
-            ("openings that ended early", done.cut_short),
+            ("acknowledged", tally.acknowledged),
+            ("lost without being acknowledged", tally.lost),
+            ("promises", tally.promised),
+            ("several written as one", tally.batches),
+            ("loads", tally.loads),
+            ("failed logs", tally.failed_logs),
+            ("full disks", tally.full),
+            ("damaged logs", tally.damaged),
+            ("compacted bytes", tally.compacted),
+            ("forgotten", tally.purge),
+            ("crashes before anything was read", tally.blind),
+            ("openings that ended early", tally.cut_short),
         ] {
             assert!(amount >= count / 100, "{what}: {amount}");
         }

@@ -27,21 +27,21 @@ impl Run {
         self.batches.clear();
         let position = self.store.appended();
         let floor = self.store.floor();
-        let mut again = Vec::new();
+        let mut rewritten = Vec::new();
         for (key, history) in &mut self.model {
             if !(first..=end).contains(&contract::token_of(key)) {
                 continue;
             }
-            let before = history.possible().pop().flatten();
-            let version = before.as_ref().map_or(Version::ZERO, |before| before.version);
+            let previous = history.possible().pop().flatten();
+            let version = previous.as_ref().map_or(Version::ZERO, |previous| previous.version);
             history.later.push((position, Written { version, value: None, expires_at: None }));
-            self.done.purge += 1;
+            self.tally.purge += 1;
             let is_older = |it: &Written| it.version.timestamp.0 > floor.timestamp.0 + 1;
-            again.extend(before.filter(is_older).map(|before| (key.clone(), before)));
+            rewritten.extend(previous.filter(is_older).map(|previous| (key.clone(), previous)));
         }
-        for (key, before) in again {
+        for (key, previous) in rewritten {
             if self.rng.bool() {
-                let mut version = before.version;
+                let mut version = previous.version;
                 version.timestamp.0 -= 1;
                 version.node.0 += 1;
                 let value = Some(b"back".to_vec());

@@ -67,40 +67,40 @@ pub(crate) struct DumpReader {
     /// Position at which the next partition starts; `None` after the last one.
     next: Option<u64>,
     // Bytes of a partition that is not complete yet.
-    rest: Vec<u8>,
+    leftover: Vec<u8>,
 }
 
 impl DumpReader {
     /// Creates a reader that expects the first chunk.
     pub(crate) fn new() -> Self {
-        Self { index: Index::without_parts(), next: Some(0), rest: Vec::new() }
+        Self { index: Index::without_partitions(), next: Some(0), leftover: Vec::new() }
     }
 
     /// Consumes the next chunk. Returns `None` if the dump is invalid.
-    pub(crate) fn take(&mut self, piece: &[u8]) -> Option<()> {
-        let mut bytes = std::mem::take(&mut self.rest);
-        bytes.extend_from_slice(piece);
-        let mut left = &bytes[..];
-        while left.len() >= HEADER_BYTES {
-            let depth = u8::try_from(u32_at(left, 0)).ok()?;
-            let (entries, extras) = (u32_at(left, 4) as usize, u32_at(left, 8) as usize);
-            let is_sensible = (ROOT_BITS as u8..=DEPTH_MAX).contains(&depth)
+    pub(crate) fn take(&mut self, chunk: &[u8]) -> Option<()> {
+        let mut bytes = std::mem::take(&mut self.leftover);
+        bytes.extend_from_slice(chunk);
+        let mut unparsed = &bytes[..];
+        while unparsed.len() >= HEADER_BYTES {
+            let depth = u8::try_from(u32_at(unparsed, 0)).ok()?;
+            let (entries, extras) = (u32_at(unparsed, 4) as usize, u32_at(unparsed, 8) as usize);
+            let is_plausible = (ROOT_BITS as u8..=DEPTH_MAX).contains(&depth)
                 && entries <= COUNT_MAX
                 && extras <= entries;
-            if !is_sensible {
+            if !is_plausible {
                 return None;
             }
             let entries_end = HEADER_BYTES + entries * ENTRY_DUMP_BYTES;
             let end = entries_end + extras * EXTRA_DUMP_BYTES;
-            if left.len() < end {
+            if unparsed.len() < end {
                 break;
             }
-            let entries = left[HEADER_BYTES..entries_end].chunks_exact(ENTRY_DUMP_BYTES);
-            let extras = left[entries_end..end].chunks_exact(EXTRA_DUMP_BYTES);
+            let entries = unparsed[HEADER_BYTES..entries_end].chunks_exact(ENTRY_DUMP_BYTES);
+            let extras = unparsed[entries_end..end].chunks_exact(EXTRA_DUMP_BYTES);
             self.add(depth, entries.map(Entry::read), extras.map(Extra::read))?;
-            left = &left[end..];
+            unparsed = &unparsed[end..];
         }
-        self.rest = left.to_vec();
+        self.leftover = unparsed.to_vec();
         Some(())
     }
 
@@ -116,8 +116,8 @@ impl DumpReader {
             return None;
         }
         let partition = Partition::of(position, depth, entries, extras)?;
-        for known in partition.all_known() {
-            self.index.totals.add(&known);
+        for indexed in partition.all_indexed() {
+            self.index.totals.add(&indexed);
         }
         self.index.timestamp_max = self.index.timestamp_max.max(partition.timestamp_max());
         self.next = Some(partition.end(position)).filter(|end| *end != 0);
@@ -127,6 +127,6 @@ impl DumpReader {
 
     /// Returns the index if the dump is complete.
     pub(crate) fn finish(self) -> Option<Index> {
-        (self.next.is_none() && self.rest.is_empty()).then_some(self.index)
+        (self.next.is_none() && self.leftover.is_empty()).then_some(self.index)
     }
 }

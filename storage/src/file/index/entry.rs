@@ -101,7 +101,7 @@ impl Indexed {
 
     /// Returns true if all fields fit into an entry, so that no extra is needed.
     #[inline]
-    fn is_plain(&self) -> bool {
+    fn fits_inline(&self) -> bool {
         self.expires_at.is_none()
             && u64::from(self.payload_bytes) <= PAYLOAD_MASK
             && u64::from(self.version.node.0) <= NODE_MASK
@@ -147,7 +147,7 @@ pub(super) struct Extra {
     expires_at: Option<WallTime>,
     payload_bytes: u32,
     /// True if the value has been freed, so that it no longer needs to expire.
-    has_ended: bool,
+    is_value_freed: bool,
 }
 
 /// The packed metadata of a record. See the module documentation for its layout.
@@ -161,23 +161,23 @@ impl Entry {
     /// Packs a record's metadata into an entry and, if it does not fit, an extra.
     // Inlined for the same reason as its caller, `LoadBatch::add`.
     #[inline(always)]
-    pub(super) fn new(sort: SortKey, known: &Indexed) -> (Self, Option<Extra>) {
+    pub(super) fn new(sort: SortKey, indexed: &Indexed) -> (Self, Option<Extra>) {
         let (mut middle, mut rest) =
-            (u64::from(sort.low >> LOW_BITS), location_bits(known.location));
-        rest |= if known.is_tombstone { TOMBSTONE } else { 0 };
+            (u64::from(sort.low >> LOW_BITS), location_bits(indexed.location));
+        rest |= if indexed.is_tombstone { TOMBSTONE } else { 0 };
         let mut extra = None;
-        if known.is_plain() {
-            middle |= known.version.timestamp.0 << TIMESTAMP_SHIFT;
-            rest |= u64::from(known.payload_bytes) << PAYLOAD_SHIFT
-                | u64::from(known.version.node.0) << NODE_SHIFT;
+        if indexed.fits_inline() {
+            middle |= indexed.version.timestamp.0 << TIMESTAMP_SHIFT;
+            rest |= u64::from(indexed.payload_bytes) << PAYLOAD_SHIFT
+                | u64::from(indexed.version.node.0) << NODE_SHIFT;
         } else {
             rest |= HAS_EXTRA;
             extra = Some(Extra {
                 sort,
-                version: known.version,
-                expires_at: known.expires_at,
-                payload_bytes: known.payload_bytes,
-                has_ended: known.is_tombstone,
+                version: indexed.version,
+                expires_at: indexed.expires_at,
+                payload_bytes: indexed.payload_bytes,
+                is_value_freed: indexed.is_tombstone,
             });
         }
         let mut bytes = [0; ENTRY_DUMP_BYTES];
@@ -218,13 +218,13 @@ impl Entry {
 
     /// Changes the location of the record.
     pub(super) fn set_location(&mut self, location: Location) {
-        let kept = self.word(2) & ((1 << GRANULE_SHIFT) - 1);
-        self.0[16..24].copy_from_slice(&(kept | location_bits(location)).to_le_bytes());
+        let other_bits = self.word(2) & ((1 << GRANULE_SHIFT) - 1);
+        self.0[16..24].copy_from_slice(&(other_bits | location_bits(location)).to_le_bytes());
     }
 
     /// Unpacks the metadata from the entry and its extra.
     #[inline]
-    pub(super) fn known(&self, extra: Option<&Extra>) -> Indexed {
+    pub(super) fn indexed(&self, extra: Option<&Extra>) -> Indexed {
         let location = self.location();
         let rest = self.word(2);
         let is_tombstone = rest & TOMBSTONE != 0;
@@ -268,13 +268,13 @@ impl Entry {
 
 impl Extra {
     pub(super) fn expires_at(&self) -> Option<WallTime> {
-        self.expires_at.filter(|_| !self.has_ended)
+        self.expires_at.filter(|_| !self.is_value_freed)
     }
 
     /// Appends the extra to a dump.
     pub(super) fn dump(&self, out: &mut Vec<u8>) {
         let node = u64::from(self.version.node.0)
-            | u64::from(self.has_ended) << 16
+            | u64::from(self.is_value_freed) << 16
             | u64::from(self.sort.low) << 32;
         out.extend_from_slice(&self.sort.high.to_le_bytes());
         out.extend_from_slice(&self.expires_at.map_or(0, WallTime::as_millis).to_le_bytes());
@@ -292,7 +292,7 @@ impl Extra {
             version: Version { timestamp: Timestamp(u64_at(bytes, 16)), node: NodeId(node as u16) },
             expires_at: (expires_at != 0).then(|| WallTime::from_millis(expires_at)),
             payload_bytes: u64_at(bytes, 32) as u32,
-            has_ended: node >> 16 & 1 == 1,
+            is_value_freed: node >> 16 & 1 == 1,
         }
     }
 }

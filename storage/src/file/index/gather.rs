@@ -34,8 +34,8 @@ impl LoadBatch {
     /// Creates an empty batch with capacity for about `count` records.
     pub(crate) fn with_capacity(count: usize) -> Self {
         // Almost no group exceeds this size, unless positions are clustered.
-        let space = (count >> ROOT_BITS) + 4 * (count >> ROOT_BITS).isqrt();
-        let group = || Group { entries: Vec::with_capacity(space), extras: Vec::new() };
+        let capacity = (count >> ROOT_BITS) + 4 * (count >> ROOT_BITS).isqrt();
+        let group = || Group { entries: Vec::with_capacity(capacity), extras: Vec::new() };
         Self { groups: (0..1 << ROOT_BITS).map(|_| group()).collect(), len: 0 }
     }
 
@@ -45,8 +45,8 @@ impl LoadBatch {
 
     // Recovery calls this for every record. Inlining keeps the record in registers.
     #[inline(always)]
-    pub(crate) fn add(&mut self, key_id: KeyId, known: &Indexed) {
-        let (entry, extra) = Entry::new(SortKey::of(key_id), known);
+    pub(crate) fn add(&mut self, key_id: KeyId, indexed: &Indexed) {
+        let (entry, extra) = Entry::new(SortKey::of(key_id), indexed);
         let group = &mut self.groups[(key_id.position >> (64 - ROOT_BITS)) as usize];
         group.entries.push(entry);
         group.extras.extend(extra);
@@ -61,47 +61,51 @@ impl LoadBatch {
 }
 
 impl Group {
-    fn known(&self, entry: &Entry, extra: Option<usize>) -> Indexed {
-        entry.known(extra.map(|at| &self.extras[at]))
+    fn indexed(&self, entry: &Entry, extra: Option<usize>) -> Indexed {
+        entry.indexed(extra.map(|at| &self.extras[at]))
     }
 
-    /// Fills this group with the newest record of each key in `all`, in sorted order. If two
+    /// Fills this group with the newest record of each key in `unsorted`, in sorted order. If two
     /// records have the same version, the later one wins.
     pub(super) fn fill_sorted(
         &mut self,
-        all: &Self,
+        unsorted: &Self,
         order: &mut Vec<u64>,
         notify: &mut dyn FnMut(MergeEvent<'_>),
     ) {
-        all.sort_indices(order);
-        let extra_indices = all.extra_indices();
-        let extra_of = |at: usize| extra_indices.get(at).map(|place| *place as usize);
+        unsorted.sort_indices(order);
+        let extra_indices = unsorted.extra_indices();
+        let extra_of = |at: usize| extra_indices.get(at).map(|extra_index| *extra_index as usize);
         self.entries.clear();
         self.extras.clear();
-        let mask = all.index_mask();
+        let mask = unsorted.index_mask();
         let mut latest: Option<usize> = None;
-        for at in order.iter().map(|one| (one & mask) as usize) {
-            let entry = &all.entries[at];
+        for at in order.iter().map(|element| (element & mask) as usize) {
+            let entry = &unsorted.entries[at];
             let extra = extra_of(at).filter(|_| entry.has_extra());
             if let Some(latest) = latest
-                && all.entries[latest].sort() == entry.sort()
+                && unsorted.entries[latest].sort() == entry.sort()
             {
-                let before = &all.entries[latest];
-                let before = all.known(before, extra_of(latest).filter(|_| before.has_extra()));
-                if all.known(entry, extra).version < before.version {
+                let previous = &unsorted.entries[latest];
+                let previous =
+                    unsorted.indexed(previous, extra_of(latest).filter(|_| previous.has_extra()));
+                if unsorted.indexed(entry, extra).version < previous.version {
                     continue;
                 }
-                notify(MergeEvent::Added(&before));
-                notify(MergeEvent::Outdated(&before));
+                notify(MergeEvent::Added(&previous));
+                notify(MergeEvent::Outdated(&previous));
                 if self.entries.pop().is_some_and(|entry| entry.has_extra()) {
                     self.extras.pop();
                 }
             }
             latest = Some(at);
             self.entries.push(*entry);
-            self.extras.extend(extra.map(|at| all.extras[at]));
+            self.extras.extend(extra.map(|at| unsorted.extras[at]));
         }
-        assert!(self.entries.is_empty() == all.entries.is_empty(), "each key has a newest record");
+        assert!(
+            self.entries.is_empty() == unsorted.entries.is_empty(),
+            "each key has a newest record"
+        );
     }
 
     /// Returns a mask that covers any array index into the group.
@@ -117,10 +121,11 @@ impl Group {
         order.extend((0..).zip(&self.entries).map(|(at, entry)| entry.sort().high & !mask | at));
         order.sort_unstable();
         // Few entries share these bits, unless they belong to the same key.
-        for alike in order.chunk_by_mut(|one, next| (one ^ next) & !mask == 0) {
-            if alike.len() > 1 {
-                alike
-                    .sort_unstable_by_key(|one| (self.entries[(one & mask) as usize].sort(), *one));
+        for ties in order.chunk_by_mut(|element, next| (element ^ next) & !mask == 0) {
+            if ties.len() > 1 {
+                ties.sort_unstable_by_key(|element| {
+                    (self.entries[(element & mask) as usize].sort(), *element)
+                });
             }
         }
     }
@@ -132,13 +137,13 @@ impl Group {
             return Vec::new();
         }
         let mut count = 0;
-        let place_of = |entry: &Entry| {
-            let place = count;
+        let extra_index_of = |entry: &Entry| {
+            let extra_index = count;
             count += u32::from(entry.has_extra());
-            place
+            extra_index
         };
-        let places = self.entries.iter().map(place_of).collect();
+        let indices = self.entries.iter().map(extra_index_of).collect();
         assert_eq!(count as usize, self.extras.len(), "every flagged entry has an extra");
-        places
+        indices
     }
 }

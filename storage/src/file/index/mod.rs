@@ -64,25 +64,27 @@ pub(crate) struct Totals {
     pub(crate) payload_bytes: u64,
 }
 
-fn expiry_ms(known: &Indexed) -> u128 {
-    known.expires_at.filter(|_| known.can_expire()).map_or(0, |at| at.as_millis().into())
+fn expiry_ms(indexed: &Indexed) -> u128 {
+    indexed.expires_at.filter(|_| indexed.can_expire()).map_or(0, |at| at.as_millis().into())
 }
 
 impl Totals {
-    fn add(&mut self, known: &Indexed) {
-        self.key_count += u64::from(!known.is_tombstone);
-        self.expiring_key_count += u64::from(known.can_expire());
-        self.expiry_sum_ms += expiry_ms(known);
-        self.tombstone_count += u64::from(known.is_tombstone);
-        self.payload_bytes += if known.is_tombstone { 0 } else { u64::from(known.payload_bytes) };
+    fn add(&mut self, indexed: &Indexed) {
+        self.key_count += u64::from(!indexed.is_tombstone);
+        self.expiring_key_count += u64::from(indexed.can_expire());
+        self.expiry_sum_ms += expiry_ms(indexed);
+        self.tombstone_count += u64::from(indexed.is_tombstone);
+        self.payload_bytes +=
+            if indexed.is_tombstone { 0 } else { u64::from(indexed.payload_bytes) };
     }
 
-    fn subtract(&mut self, known: &Indexed) {
-        self.key_count -= u64::from(!known.is_tombstone);
-        self.expiring_key_count -= u64::from(known.can_expire());
-        self.expiry_sum_ms -= expiry_ms(known);
-        self.tombstone_count -= u64::from(known.is_tombstone);
-        self.payload_bytes -= if known.is_tombstone { 0 } else { u64::from(known.payload_bytes) };
+    fn subtract(&mut self, indexed: &Indexed) {
+        self.key_count -= u64::from(!indexed.is_tombstone);
+        self.expiring_key_count -= u64::from(indexed.can_expire());
+        self.expiry_sum_ms -= expiry_ms(indexed);
+        self.tombstone_count -= u64::from(indexed.is_tombstone);
+        self.payload_bytes -=
+            if indexed.is_tombstone { 0 } else { u64::from(indexed.payload_bytes) };
     }
 }
 
@@ -92,14 +94,14 @@ pub(crate) struct Index {
     partitions: Chunks<Partition, CHUNK_LEN>,
     totals: Totals,
     // Memory used by the arrays of all partitions, in bytes.
-    part_bytes: u64,
+    partition_bytes: u64,
     /// An upper bound on all timestamps in the index.
     timestamp_max: Timestamp,
     /// Number of the partition at which the expiry sweep resumes.
     sweep: u32,
     /// Partition and array index of the most recent search. An entry is usually looked up just
     /// before it is changed.
-    latest: Cell<(u32, usize)>,
+    last_search: Cell<(u32, usize)>,
     /// Cleared indexes that are not fully freed yet, oldest first.
     retired: VecDeque<RetiredIndex>,
 }
@@ -111,21 +113,21 @@ struct RetiredIndex {
     /// Memory used by the list of partitions, in bytes.
     list_bytes: u64,
     /// Memory used by the remaining partitions, in bytes.
-    part_bytes: u64,
+    partition_bytes: u64,
 }
 
 impl RetiredIndex {
     const fn bytes(&self) -> u64 {
-        self.trie.bytes() + self.list_bytes + self.part_bytes
+        self.trie.bytes() + self.list_bytes + self.partition_bytes
     }
 
     /// Frees one partition or one trie node. Returns true once nothing is left.
     fn step(&mut self) -> bool {
         if let Some(partition) = self.partitions.next() {
-            self.part_bytes -= partition.bytes();
+            self.partition_bytes -= partition.bytes();
             return false;
         }
-        assert_eq!(self.part_bytes, 0, "all memory of a cleared index was counted");
+        assert_eq!(self.partition_bytes, 0, "all memory of a cleared index was counted");
         self.trie.free_subtree()
     }
 }
@@ -133,7 +135,7 @@ impl RetiredIndex {
 impl Index {
     /// Creates an empty index.
     pub(crate) fn new() -> Self {
-        let mut index = Self::without_parts();
+        let mut index = Self::without_partitions();
         for root in 0..1_u64 << ROOT_BITS {
             let position = root << (64 - ROOT_BITS);
             index.add(position, Partition::new(position, ROOT_BITS as u8));
@@ -142,15 +144,15 @@ impl Index {
     }
 
     /// Creates an index without partitions. It cannot be searched until they are added.
-    pub(crate) fn without_parts() -> Self {
+    pub(crate) fn without_partitions() -> Self {
         Self {
             trie: Trie::new(),
             partitions: Chunks::new(),
             totals: Totals::default(),
-            part_bytes: 0,
+            partition_bytes: 0,
             timestamp_max: Timestamp::ZERO,
             sweep: 0,
-            latest: Cell::new((0, 0)),
+            last_search: Cell::new((0, 0)),
             retired: VecDeque::new(),
         }
     }
@@ -158,7 +160,7 @@ impl Index {
     /// Adds a partition for the prefix of `position`. That prefix previously belonged to a single
     /// other partition.
     fn add(&mut self, position: u64, partition: Partition) {
-        self.part_bytes += partition.bytes();
+        self.partition_bytes += partition.bytes();
         let depth = partition.depth();
         let number = self.partitions.push(partition);
         self.trie.set(position, depth, number);
@@ -175,16 +177,16 @@ impl Index {
         let partition = self.partitions.at(number);
         let found = partition.search(SortKey::of(key_id));
         let (Ok(at) | Err(at)) = found;
-        self.latest.set((number, at));
-        found.ok().map(|at| partition.known(at))
+        self.last_search.set((number, at));
+        found.ok().map(|at| partition.indexed(at))
     }
 
     /// Returns the array index of an entry in its partition, or the index at which it would be
     /// inserted.
     fn search(&self, number: u32, sort: SortKey) -> Result<usize, usize> {
         let partition = self.partitions.at(number);
-        match self.latest.get() {
-            (latest, at) if latest == number => partition.search_from(at, sort),
+        match self.last_search.get() {
+            (last_search, at) if last_search == number => partition.search_from(at, sort),
             _ => partition.search(sort),
         }
     }
@@ -205,7 +207,7 @@ impl Index {
     }
 
     /// Sets the metadata of a key and returns the previous metadata.
-    pub(crate) fn put(&mut self, key_id: KeyId, known: &Indexed) -> Option<Indexed> {
+    pub(crate) fn put(&mut self, key_id: KeyId, indexed: &Indexed) -> Option<Indexed> {
         let sort = SortKey::of(key_id);
         let mut number = self.trie.leaf(key_id.position);
         let mut found = self.search(number, sort);
@@ -216,35 +218,35 @@ impl Index {
                 found = self.partitions.at(number).search(sort);
             }
         }
-        self.timestamp_max = self.timestamp_max.max(known.version.timestamp);
+        self.timestamp_max = self.timestamp_max.max(indexed.version.timestamp);
         let partition = self.partitions.at_mut(number);
-        self.part_bytes -= partition.bytes();
-        let before = match found {
+        self.partition_bytes -= partition.bytes();
+        let previous = match found {
             Ok(at) => {
-                let before = partition.known(at);
-                partition.overwrite(at, known);
-                self.totals.subtract(&before);
-                Some(before)
+                let previous = partition.indexed(at);
+                partition.overwrite(at, indexed);
+                self.totals.subtract(&previous);
+                Some(previous)
             }
             Err(at) => {
-                partition.insert(at, sort, known);
+                partition.insert(at, sort, indexed);
                 None
             }
         };
-        self.part_bytes += partition.bytes();
-        self.totals.add(known);
-        before
+        self.partition_bytes += partition.bytes();
+        self.totals.add(indexed);
+        previous
     }
 
     /// Inserts each batched record that is the newest of its key. If two records have the same
     /// version, the one added later wins.
     pub(crate) fn merge(
         &mut self,
-        gathered: &mut LoadBatch,
+        load_batch: &mut LoadBatch,
         notify: &mut dyn FnMut(MergeEvent<'_>),
     ) {
         let (mut sorted, mut order) = (Group::default(), Vec::new());
-        for (root, group) in gathered.take() {
+        for (root, group) in load_batch.take() {
             sorted.fill_sorted(&group, &mut order, notify);
             drop(group);
             self.merge_sorted(root, &sorted.entries, &sorted.extras, notify);
@@ -265,26 +267,26 @@ impl Index {
             let partition = self.partitions.at_mut(number);
             let end = partition.end(position(first));
             let count = entries.partition_point(|entry| end == 0 || position(entry) < end);
-            let own = &entries[..count];
+            let batch = &entries[..count];
             if partition.len() + count > ENTRY_COUNT_MAX
-                && let Some(depth) = partition.split_depth(own)
+                && let Some(depth) = partition.split_depth(batch)
             {
                 self.split(number, position(first), depth);
                 continue;
             }
-            let extra_count = own.iter().filter(|entry| entry.has_extra()).count();
-            let own_extras;
-            (own_extras, extras) = extras.split_at(extra_count);
-            self.part_bytes -= partition.bytes();
+            let extra_count = batch.iter().filter(|entry| entry.has_extra()).count();
+            let batch_extras;
+            (batch_extras, extras) = extras.split_at(extra_count);
+            self.partition_bytes -= partition.bytes();
             let totals = &mut self.totals;
-            partition.merge(own, own_extras, &mut |merged| {
+            partition.merge(batch, batch_extras, &mut |merged| {
                 match &merged {
-                    MergeEvent::Added(known) => totals.add(known),
-                    MergeEvent::Outdated(known) => totals.subtract(known),
+                    MergeEvent::Added(indexed) => totals.add(indexed),
+                    MergeEvent::Outdated(indexed) => totals.subtract(indexed),
                 }
                 notify(merged);
             });
-            self.part_bytes += partition.bytes();
+            self.partition_bytes += partition.bytes();
             self.timestamp_max = self.timestamp_max.max(partition.timestamp_max());
             entries = &entries[count..];
         }
@@ -323,21 +325,21 @@ impl Index {
         let number = self.trie.leaf(key_id.position);
         let at = self.search(number, SortKey::of(key_id)).ok()?;
         let partition = self.partitions.at_mut(number);
-        let known = partition.known(at);
-        self.part_bytes -= partition.bytes();
+        let indexed = partition.indexed(at);
+        self.partition_bytes -= partition.bytes();
         partition.remove(at);
-        self.part_bytes += partition.bytes();
-        self.totals.subtract(&known);
-        Some(known)
+        self.partition_bytes += partition.bytes();
+        self.totals.subtract(&indexed);
+        Some(indexed)
     }
 
     /// Frees the spare capacity of the partition that contains `position`, so that it does not
     /// count against the memory limit.
     pub(crate) fn shrink(&mut self, position: u64) {
         let partition = self.partitions.at_mut(self.trie.leaf(position));
-        self.part_bytes -= partition.bytes();
+        self.partition_bytes -= partition.bytes();
         partition.shrink();
-        self.part_bytes += partition.bytes();
+        self.partition_bytes += partition.bytes();
     }
 
     /// Splits a partition into two with prefixes of `depth` bits. The prefixes differ in their last
@@ -345,13 +347,13 @@ impl Index {
     /// one bit shorter, the prefixes in between get empty partitions.
     fn split(&mut self, number: u32, inside: u64, depth: u8) {
         let partition = self.partitions.at_mut(number);
-        let before = partition.depth();
-        self.part_bytes -= partition.bytes();
+        let previous = partition.depth();
+        self.partition_bytes -= partition.bytes();
         let upper = partition.split(depth);
-        self.part_bytes += partition.bytes();
+        self.partition_bytes += partition.bytes();
         // Add the longest prefix first, so that each trie node is allocated at its final size.
         self.add(inside | last_bit(depth), upper);
-        for depth in (before + 1..depth).rev() {
+        for depth in (previous + 1..depth).rev() {
             let other = inside ^ last_bit(depth);
             self.add(other, Partition::new(other, depth));
         }
@@ -374,7 +376,7 @@ impl Index {
             let start = SortKey::of(KeyId { position, fingerprint: 0 });
             let first = partition.search(start).unwrap_or_else(|at| at);
             for at in first..partition.len() {
-                visit(partition.key_id(at), partition.known(at));
+                visit(partition.key_id(at), partition.indexed(at));
             }
             examined += partition.len() - first + 1;
             position = partition.end(position);
@@ -387,46 +389,46 @@ impl Index {
         }
     }
 
-    /// Samples an entry using the random numbers `part_choice` and `choice`. Returns `None` if the
+    /// Samples an entry using the random numbers `partition_choice` and `choice`. Returns `None` if the
     /// chosen slot is empty. This is rejection sampling: every partition is chosen equally often
     /// and a sparse one usually yields nothing, so all entries are equally likely however the
     /// positions cluster.
-    pub(crate) fn draw(&self, part_choice: u64, choice: u64) -> Option<(KeyId, Indexed)> {
-        let partition = self.partitions.at(self.part_at_random(part_choice));
+    pub(crate) fn draw(&self, partition_choice: u64, choice: u64) -> Option<(KeyId, Indexed)> {
+        let partition = self.partitions.at(self.random_partition(partition_choice));
         let at = usize::try_from(choice % partition.len().max(ENTRY_COUNT_MAX) as u64).ok()?;
-        (at < partition.len()).then(|| (partition.key_id(at), partition.known(at)))
+        (at < partition.len()).then(|| (partition.key_id(at), partition.indexed(at)))
     }
 
     /// Returns the number of a uniformly random partition.
-    fn part_at_random(&self, choice: u64) -> u32 {
+    fn random_partition(&self, choice: u64) -> u32 {
         let product = u128::from(choice) * u128::from(self.partitions.len());
         u32::try_from(product >> 64).expect("the scaled value is below the partition count")
     }
 
     /// Returns a random entry that satisfies `accept`, from at most `budget` consecutive
-    /// partitions. `part_choice` selects the first partition and `choice` the first entry. The
+    /// partitions. `partition_choice` selects the first partition and `choice` the first entry. The
     /// search wraps around and examines at most `budget` entries. If the partitions cover the
     /// entire index and every entry is accepted, the choice is uniform.
     pub(crate) fn entry_from(
         &self,
-        part_choice: u64,
+        partition_choice: u64,
         choice: u64,
         budget: usize,
         accept: impl Fn(&Indexed) -> bool,
     ) -> Option<(KeyId, Indexed)> {
-        let (first, count) = (self.part_at_random(part_choice), self.partitions.len());
+        let (first, count) = (self.random_partition(partition_choice), self.partitions.len());
         let numbers = (first..count).chain(0..first).take(budget);
         let partitions: Vec<&Partition> =
             numbers.map(|number| self.partitions.at(number)).collect();
         let entry_count: usize = partitions.iter().map(|partition| partition.len()).sum();
         let mut skipped = usize::try_from(choice.checked_rem(entry_count as u64)?).ok()?;
-        let mut left = budget.min(entry_count);
+        let mut remaining = budget.min(entry_count);
         for partition in partitions.iter().chain(&partitions) {
-            for at in skipped..partition.len().min(skipped.saturating_add(left)) {
-                left -= 1;
-                let known = partition.known(at);
-                if accept(&known) {
-                    return Some((partition.key_id(at), known));
+            for at in skipped..partition.len().min(skipped.saturating_add(remaining)) {
+                remaining -= 1;
+                let indexed = partition.indexed(at);
+                if accept(&indexed) {
+                    return Some((partition.key_id(at), indexed));
                 }
             }
             skipped = skipped.saturating_sub(partition.len());
@@ -459,7 +461,7 @@ impl Index {
     /// Returns true if any entry has a version up to `version`. May examine all entries.
     pub(crate) fn has_through(&self, version: Version) -> bool {
         let is_old = |partition: &Partition| {
-            (0..partition.len()).any(|at| partition.known(at).version <= version)
+            (0..partition.len()).any(|at| partition.indexed(at).version <= version)
         };
         self.partitions.iter().any(is_old)
     }
@@ -471,27 +473,27 @@ impl Index {
     /// Only partitions that may contain newer entries are searched, and none at all if the index
     /// has no newer entry.
     pub(crate) fn clear(&mut self, version: Version) -> Vec<(KeyId, Indexed)> {
-        let mut before = std::mem::replace(self, Self::new());
-        let mut left = Vec::new();
-        if before.timestamp_max >= version.timestamp {
-            let partitions = before.partitions.iter();
+        let mut previous = std::mem::replace(self, Self::new());
+        let mut remaining = Vec::new();
+        if previous.timestamp_max >= version.timestamp {
+            let partitions = previous.partitions.iter();
             for partition in
                 partitions.filter(|partition| partition.timestamp_max() >= version.timestamp)
             {
-                let known =
-                    (0..partition.len()).map(|at| (partition.key_id(at), partition.known(at)));
-                left.extend(known.filter(|(_, known)| known.version > version));
+                let indexed =
+                    (0..partition.len()).map(|at| (partition.key_id(at), partition.indexed(at)));
+                remaining.extend(indexed.filter(|(_, indexed)| indexed.version > version));
             }
         }
-        self.retired = std::mem::take(&mut before.retired);
-        let list_bytes = before.partitions.bytes();
-        let Self { trie, partitions, part_bytes, .. } = before;
+        self.retired = std::mem::take(&mut previous.retired);
+        let list_bytes = previous.partitions.bytes();
+        let Self { trie, partitions, partition_bytes, .. } = previous;
         let partitions = partitions.into_elements();
-        self.retired.push_back(RetiredIndex { trie, partitions, list_bytes, part_bytes });
-        for (key_id, known) in &left {
-            self.put(*key_id, known);
+        self.retired.push_back(RetiredIndex { trie, partitions, list_bytes, partition_bytes });
+        for (key_id, indexed) in &remaining {
+            self.put(*key_id, indexed);
         }
-        left
+        remaining
     }
 
     /// Frees about `budget` partitions of cleared indexes.
@@ -522,7 +524,7 @@ impl Index {
 
     /// Returns the memory used by the index in bytes, excluding cleared memory.
     pub(crate) const fn bytes(&self) -> u64 {
-        self.trie.bytes() + self.partitions.bytes() + self.part_bytes
+        self.trie.bytes() + self.partitions.bytes() + self.partition_bytes
     }
 }
 

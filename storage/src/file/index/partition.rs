@@ -22,7 +22,7 @@ pub(super) const ENTRY_COUNT_MAX: usize = 256;
 const STEPS_MAX: usize = 12;
 
 /// Nine out of ten entries are within this distance of the second guess.
-const AROUND: usize = 3;
+const PREFETCH_RADIUS: usize = 3;
 
 /// The entries whose positions share a prefix, and their extras, both in sorted order.
 pub(super) struct Partition {
@@ -71,8 +71,8 @@ impl Partition {
         if !partition.is_consistent(position) {
             return None;
         }
-        partition.expiry_next = partition.earliest();
-        let timestamps = partition.all_known().map(|known| known.version.timestamp);
+        partition.expiry_next = partition.earliest_expiry();
+        let timestamps = partition.all_indexed().map(|indexed| indexed.version.timestamp);
         partition.timestamp_max = timestamps.max().unwrap_or(Timestamp::ZERO);
         Some(partition)
     }
@@ -85,7 +85,7 @@ impl Partition {
         let prefix = position << ROOT_BITS;
         let mut shared = ends.map(|entry| (entry.sort().high ^ prefix).leading_zeros() + ROOT_BITS);
         shared.all(|bits| bits >= u32::from(self.depth))
-            && self.entries.is_sorted_by(|one, next| one.sort() < next.sort())
+            && self.entries.is_sorted_by(|incoming, next| incoming.sort() < next.sort())
             && with_extra.map(Entry::sort).eq(self.extras.iter().map(|extra| extra.sort))
     }
 
@@ -106,8 +106,8 @@ impl Partition {
     }
 
     /// Returns the metadata of all entries, in order.
-    pub(super) fn all_known(&self) -> impl Iterator<Item = Indexed> {
-        (0..self.len()).map(|at| self.known(at))
+    pub(super) fn all_indexed(&self) -> impl Iterator<Item = Indexed> {
+        (0..self.len()).map(|at| self.indexed(at))
     }
 
     pub(super) fn extras(&self) -> &[Extra] {
@@ -136,7 +136,7 @@ impl Partition {
     /// Returns the index that an entry would have if positions were perfectly uniform.
     #[inline]
     pub(super) fn first_guess(&self, sort: SortKey) -> usize {
-        self.expected(sort.high)
+        self.expected_count(sort.high)
     }
 
     /// Refines a guess by interpolating from the entry at `guess`. Most of the first guess's error
@@ -144,18 +144,18 @@ impl Partition {
     #[inline]
     pub(super) fn second_guess(&self, guess: usize, sort: SortKey) -> usize {
         let Some(entry) = self.entries.get(guess) else { return guess };
-        let there = entry.sort().high;
-        if sort.high < there {
-            guess.saturating_sub(self.expected(there - sort.high))
+        let guessed_high = entry.sort().high;
+        if sort.high < guessed_high {
+            guess.saturating_sub(self.expected_count(guessed_high - sort.high))
         } else {
-            (guess + self.expected(sort.high - there)).min(self.entries.len() - 1)
+            (guess + self.expected_count(sort.high - guessed_high)).min(self.entries.len() - 1)
         }
     }
 
     /// Returns the expected number of entries below a position, given as the bits after its first
     /// byte.
     #[inline]
-    fn expected(&self, high: u64) -> usize {
+    fn expected_count(&self, high: u64) -> usize {
         // The bits after the partition's prefix, as a fraction of its range.
         let fraction = high << (u32::from(self.depth) - ROOT_BITS);
         #[expect(clippy::cast_possible_truncation, reason = "the product is below the length")]
@@ -175,7 +175,7 @@ impl Partition {
     #[inline]
     pub(super) fn prefetch_second(&self, guess: usize, position: u64) {
         let guess = self.second_guess(guess, SortKey::of(KeyId { position, fingerprint: 0 }));
-        self.prefetch_entries(guess.saturating_sub(AROUND)..guess + AROUND + 1);
+        self.prefetch_entries(guess.saturating_sub(PREFETCH_RADIUS)..guess + PREFETCH_RADIUS + 1);
     }
 
     #[inline]
@@ -226,13 +226,13 @@ impl Partition {
 
     /// Returns the metadata of the entry at index `at`.
     #[inline]
-    pub(super) fn known(&self, at: usize) -> Indexed {
+    pub(super) fn indexed(&self, at: usize) -> Indexed {
         let entry = &self.entries[at];
         if !entry.has_extra() {
-            return entry.known(None);
+            return entry.indexed(None);
         }
         let index = self.extra_index(entry.sort()).expect("every flagged entry has an extra");
-        entry.known(Some(&self.extras[index]))
+        entry.indexed(Some(&self.extras[index]))
     }
 
     /// Changes the location of an entry's record.
@@ -241,12 +241,12 @@ impl Partition {
     }
 
     /// Replaces the metadata of the entry at index `at`.
-    pub(super) fn overwrite(&mut self, at: usize, known: &Indexed) {
+    pub(super) fn overwrite(&mut self, at: usize, indexed: &Indexed) {
         let sort = self.entries[at].sort();
         self.remove_extra(at);
-        let (entry, extra) = Entry::new(sort, known);
+        let (entry, extra) = Entry::new(sort, indexed);
         self.entries[at] = entry;
-        self.track_entry(known, extra);
+        self.track_entry(indexed, extra);
     }
 
     /// Returns the size of the next larger array, in bytes.
@@ -263,14 +263,14 @@ impl Partition {
     }
 
     /// Inserts an entry at the index returned by its search.
-    pub(super) fn insert(&mut self, at: usize, sort: SortKey, known: &Indexed) {
+    pub(super) fn insert(&mut self, at: usize, sort: SortKey, indexed: &Indexed) {
         if self.entries.len() == self.entries.capacity() {
             let count = self.array_bytes_next() / size_of::<Entry>();
             self.entries.reserve_exact(count - self.entries.len());
         }
-        let (entry, extra) = Entry::new(sort, known);
+        let (entry, extra) = Entry::new(sort, indexed);
         self.entries.insert(at, entry);
-        self.track_entry(known, extra);
+        self.track_entry(indexed, extra);
     }
 
     /// Merges sorted entries with distinct keys, together with their extras. An existing entry for
@@ -293,9 +293,9 @@ impl Partition {
         }
         self.entries.resize(to, Entry::ZERO);
         let mut extras = extras.iter().rev();
-        for one in new.iter().rev() {
-            let extra = if one.has_extra() { extras.next() } else { None };
-            let (sort, known) = (one.sort(), one.known(extra));
+        for incoming in new.iter().rev() {
+            let extra = if incoming.has_extra() { extras.next() } else { None };
+            let (sort, indexed) = (incoming.sort(), incoming.indexed(extra));
             let mut at = from;
             while at > 0 && self.entries[at - 1].sort() > sort {
                 at -= 1;
@@ -303,18 +303,18 @@ impl Partition {
             self.entries.copy_within(at..from, to - (from - at));
             (from, to) = (at, to - (from - at));
             if at > 0 && self.entries[at - 1].sort() == sort {
-                let before = self.known(at - 1);
-                if known.version >= before.version {
-                    notify(MergeEvent::Outdated(&before));
-                    self.overwrite(at - 1, &known);
-                    notify(MergeEvent::Added(&known));
+                let previous = self.indexed(at - 1);
+                if indexed.version >= previous.version {
+                    notify(MergeEvent::Outdated(&previous));
+                    self.overwrite(at - 1, &indexed);
+                    notify(MergeEvent::Added(&indexed));
                 }
                 continue;
             }
             to -= 1;
-            self.entries[to] = *one;
-            self.track_entry(&known, extra.copied());
-            notify(MergeEvent::Added(&known));
+            self.entries[to] = *incoming;
+            self.track_entry(&indexed, extra.copied());
+            notify(MergeEvent::Added(&indexed));
         }
         assert!(from <= to, "every new entry has a slot");
         assert!(extras.next().is_none(), "each extra has an entry");
@@ -322,10 +322,10 @@ impl Partition {
     }
 
     /// Updates the timestamp and expiry bounds for a new entry, and stores its extra.
-    fn track_entry(&mut self, known: &Indexed, extra: Option<Extra>) {
-        self.timestamp_max = self.timestamp_max.max(known.version.timestamp);
-        if known.can_expire() {
-            self.expiry_next = self.expiry_next.min(known.expires_at.unwrap_or(WallTime::MAX));
+    fn track_entry(&mut self, indexed: &Indexed, extra: Option<Extra>) {
+        self.timestamp_max = self.timestamp_max.max(indexed.version.timestamp);
+        if indexed.can_expire() {
+            self.expiry_next = self.expiry_next.min(indexed.expires_at.unwrap_or(WallTime::MAX));
         }
         if let Some(extra) = extra {
             let at = self.extra_index(extra.sort).expect_err("an entry has one extra");
@@ -382,13 +382,13 @@ impl Partition {
         upper.extras = self.extras.split_off(at);
         for partition in [&mut *self, &mut upper] {
             partition.shrink();
-            partition.expiry_next = partition.earliest();
+            partition.expiry_next = partition.earliest_expiry();
         }
         upper.timestamp_max = self.timestamp_max;
         upper
     }
 
-    fn earliest(&self) -> WallTime {
+    fn earliest_expiry(&self) -> WallTime {
         self.extras.iter().filter_map(Extra::expires_at).min().unwrap_or(WallTime::MAX)
     }
 
@@ -403,7 +403,7 @@ impl Partition {
         let is_due = |extra: &&Extra| extra.expires_at().is_some_and(|at| at <= now);
         let found = self.extras.iter().find(is_due).map(|extra| extra.sort);
         if found.is_none() {
-            self.expiry_next = self.earliest();
+            self.expiry_next = self.earliest_expiry();
         }
         found.map(|sort| sort.key_id(self.root))
     }

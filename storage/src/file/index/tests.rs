@@ -8,7 +8,7 @@ use super::*;
 use crate::disk::FileId;
 use crate::file::format::GRANULE_BYTES;
 
-fn known(rng: &mut Rng) -> Indexed {
+fn indexed(rng: &mut Rng) -> Indexed {
     let is_odd = rng.u8(..8) == 0;
     Indexed {
         location: Location {
@@ -55,8 +55,9 @@ fn key_id(rng: &mut Rng, clustering: Clustering) -> KeyId {
 }
 
 fn plain(rng: &mut Rng) -> Indexed {
-    let known = Indexed { expires_at: None, is_tombstone: false, payload_bytes: 116, ..known(rng) };
-    Indexed { version: Version::ZERO, ..known }
+    let indexed =
+        Indexed { expires_at: None, is_tombstone: false, payload_bytes: 116, ..indexed(rng) };
+    Indexed { version: Version::ZERO, ..indexed }
 }
 
 /// Builds an index of `count` entries whose positions either share their first 14 bits or are
@@ -79,16 +80,16 @@ fn filled(count: usize, clustering: Clustering) -> Index {
 impl Index {
     fn assert_invariants(&self) {
         self.trie.assert_invariants();
-        let mut part_bytes = 0;
+        let mut partition_bytes = 0;
         for (number, partition) in (0..).zip(self.partitions.iter()) {
-            part_bytes += partition.bytes();
-            for (at, known) in partition.all_known().enumerate() {
+            partition_bytes += partition.bytes();
+            for (at, indexed) in partition.all_indexed().enumerate() {
                 assert_eq!(self.trie.leaf(partition.key_id(at).position), number);
-                assert!(known.version.timestamp <= partition.timestamp_max());
-                assert!(known.version.timestamp <= self.timestamp_max);
+                assert!(indexed.version.timestamp <= partition.timestamp_max());
+                assert!(indexed.version.timestamp <= self.timestamp_max);
             }
         }
-        assert_eq!(part_bytes, self.part_bytes);
+        assert_eq!(partition_bytes, self.partition_bytes);
     }
 }
 
@@ -115,31 +116,31 @@ fn dump(index: &Index) -> Vec<u8> {
 fn assert_agrees(index: &Index, model: &BTreeMap<KeyId, Indexed>, budget: usize) {
     index.assert_invariants();
     let mut totals = Totals::default();
-    model.values().for_each(|known| totals.add(known));
+    model.values().for_each(|indexed| totals.add(indexed));
     assert_eq!(*index.totals(), totals);
     let (mut seen, mut from) = (Vec::new(), Some(0));
     while let Some(position) = from {
-        from =
-            index.walk(position, u64::MAX, budget, &mut |key_id, known| seen.push((key_id, known)));
+        from = index
+            .walk(position, u64::MAX, budget, &mut |key_id, indexed| seen.push((key_id, indexed)));
         assert!(from.is_none_or(|next| next > position));
     }
-    assert!(seen.iter().copied().eq(model.iter().map(|(key_id, known)| (*key_id, *known))));
+    assert!(seen.iter().copied().eq(model.iter().map(|(key_id, indexed)| (*key_id, *indexed))));
 }
 
 #[test]
 fn index_matches_a_map_model() {
     for seed in 0..40 {
         let mut rng = Rng::with_seed(seed);
-        let crowds =
+        let clusterings =
             [Clustering::None, Clustering::HashTag, Clustering::Neighbours, Clustering::Mixed];
-        let clustering = crowds[seed as usize % 4];
+        let clustering = clusterings[seed as usize % 4];
         let (mut index, mut model) = (Index::new(), BTreeMap::new());
         let growth = rng.u8(1..10);
         for step in 0..6_000 {
             let key_id = key_id(&mut rng, clustering);
             if rng.u8(..10) <= growth {
-                let known = known(&mut rng);
-                assert_eq!(index.put(key_id, &known), model.insert(key_id, known));
+                let indexed = indexed(&mut rng);
+                assert_eq!(index.put(key_id, &indexed), model.insert(key_id, indexed));
             } else {
                 assert_eq!(index.remove(key_id), model.remove(&key_id));
             }
@@ -151,14 +152,14 @@ fn index_matches_a_map_model() {
         let again = read_dump(&dump(&index), rng.usize(1..9_000)).unwrap();
         assert_agrees(&again, &model, 1_000);
         let version = Version { timestamp: Timestamp(1 << 57), node: NodeId(0) };
-        let left = index.clear(version);
-        model.retain(|_, known| known.version > version);
-        assert_eq!(left.len(), model.len());
+        let remaining = index.clear(version);
+        model.retain(|_, indexed| indexed.version > version);
+        assert_eq!(remaining.len(), model.len());
         assert_agrees(&index, &model, 100);
         while index.is_freeing() {
-            let before = index.memory_bytes();
+            let previous = index.memory_bytes();
             index.free_some(3);
-            assert!(index.memory_bytes() <= before);
+            assert!(index.memory_bytes() <= previous);
         }
         assert_agrees(&index, &model, 100);
     }
@@ -167,9 +168,9 @@ fn index_matches_a_map_model() {
 #[test]
 fn hash_tagged_keys_need_no_extra_memory() {
     const COUNT: usize = 200_000;
-    let [uniform, crowded] =
+    let [uniform, clustered] =
         [Clustering::None, Clustering::HashTag].map(|clustering| filled(COUNT, clustering));
-    for index in [&uniform, &crowded] {
+    for index in [&uniform, &clustered] {
         index.assert_invariants();
         assert!(index.trie.node_len_max() <= 4_096);
         let mut positions = Vec::new();
@@ -178,9 +179,9 @@ fn hash_tagged_keys_need_no_extra_memory() {
         assert_eq!((end, positions.len()), (None, COUNT));
         assert!(positions.is_sorted());
     }
-    let (one, other) = (uniform.memory_bytes() as f64, crowded.memory_bytes() as f64);
+    let (one, other) = (uniform.memory_bytes() as f64, clustered.memory_bytes() as f64);
     assert!(other / one < 1.02, "{other} bytes of one tag, {one} of none");
-    let (one, other) = (uniform.partitions.len(), crowded.partitions.len());
+    let (one, other) = (uniform.partitions.len(), clustered.partitions.len());
     // Allow for the initial partitions and the empty ones on the path to the common prefix.
     assert!(other <= one + 300, "{other} parts of one tag, {one} of none");
 }
@@ -226,10 +227,10 @@ fn search_begins_near_its_entry() {
 fn search_succeeds_far_from_its_guess() {
     let mut rng = Rng::with_seed(8);
     let plain = plain(&mut rng);
-    for (crowd_len, other_len) in [(0, 5), (200, 30), (100, 100), (30, 200)] {
+    for (cluster_len, other_len) in [(0, 5), (200, 30), (100, 100), (30, 200)] {
         let (mut partition, mut sorts) = (Partition::new(0, 8), std::collections::BTreeSet::new());
-        for number in 0..crowd_len + other_len {
-            let bits = if number < crowd_len { 40 } else { 56 };
+        for number in 0..cluster_len + other_len {
+            let bits = if number < cluster_len { 40 } else { 56 };
             let position = 3 << 40 | rng.u64(..1 << bits);
             sorts.insert(SortKey::of(KeyId { position, fingerprint: 0 }));
         }
@@ -280,20 +281,20 @@ fn sampling_is_uniform_in_clustered_partitions() {
 fn search_wraps_and_stops_at_its_bound() {
     let mut index = filled(3_000, Clustering::HashTag);
     let one = KeyId { position: 0x2a51 << 50 | 12_345, fingerprint: 9 };
-    let known = Indexed { is_tombstone: true, ..plain(&mut Rng::with_seed(1)) };
-    index.put(one, &known);
+    let indexed = Indexed { is_tombstone: true, ..plain(&mut Rng::with_seed(1)) };
+    index.put(one, &indexed);
     let mut rng = Rng::with_seed(2);
     for _ in 0..100 {
         let (partition, choice) = (rng.u64(..), rng.u64(..));
-        let found = index.entry_from(partition, choice, 5_000, |known| known.is_tombstone);
-        assert_eq!(found, Some((one, known)));
-        let looked_at = Cell::new(0);
+        let found = index.entry_from(partition, choice, 5_000, |indexed| indexed.is_tombstone);
+        assert_eq!(found, Some((one, indexed)));
+        let examined = Cell::new(0);
         let refuse = |_: &Indexed| {
-            looked_at.set(looked_at.get() + 1);
+            examined.set(examined.get() + 1);
             false
         };
         assert_eq!(index.entry_from(partition, choice, 300, refuse), None);
-        assert!(looked_at.get() <= 300);
+        assert!(examined.get() <= 300);
     }
     assert_eq!(Index::new().entry_from(7, 7, 300, |_| true), None);
 }
@@ -305,13 +306,13 @@ fn damaged_dump_is_refused_or_sound() {
     let mut index = Index::new();
     for _ in 0..3_000 {
         let key_id = key_id(&mut rng, Clustering::Mixed);
-        let known = known(&mut rng);
-        index.put(key_id, &known);
+        let indexed = indexed(&mut rng);
+        index.put(key_id, &indexed);
     }
     let bytes = dump(&index);
     assert!(read_dump(&bytes[..bytes.len() - 1], 777).is_none());
     assert!(read_dump(&[&bytes[..], &[0; 16]].concat(), 777).is_none());
-    let mut sound_count = 0;
+    let mut valid_count = 0;
     for _ in 0..600 {
         let mut damaged = bytes.clone();
         for _ in 0..rng.usize(1..4) {
@@ -320,14 +321,14 @@ fn damaged_dump_is_refused_or_sound() {
         }
         if let Some(read) = read_dump(&damaged, 4_000) {
             read.assert_invariants();
-            sound_count += 1;
+            valid_count += 1;
         }
     }
-    assert!(sound_count > 0, "places and versions can be anything");
-    assert!(sound_count < 600, "positions cannot");
+    assert!(valid_count > 0, "places and versions can be anything");
+    assert!(valid_count < 600, "positions cannot");
 }
 
-fn part_bytes(depth: u32, entries: &[Entry]) -> Vec<u8> {
+fn partition_bytes(depth: u32, entries: &[Entry]) -> Vec<u8> {
     let mut bytes: Vec<u8> =
         [depth, entries.len() as u32, 0, 0].iter().flat_map(|it| it.to_le_bytes()).collect();
     entries.iter().for_each(|entry| entry.dump(&mut bytes));
@@ -337,7 +338,7 @@ fn part_bytes(depth: u32, entries: &[Entry]) -> Vec<u8> {
 #[test]
 fn dump_with_inconsistent_partitions_is_rejected() {
     let read = |depths: &[u32]| {
-        let bytes: Vec<u8> = depths.iter().flat_map(|depth| part_bytes(*depth, &[])).collect();
+        let bytes: Vec<u8> = depths.iter().flat_map(|depth| partition_bytes(*depth, &[])).collect();
         let read = read_dump(&bytes, 100);
         read.iter().for_each(Index::assert_invariants);
         read.is_some()
@@ -350,12 +351,12 @@ fn dump_with_inconsistent_partitions_is_rejected() {
     assert!(!read(&[7; 128]));
     assert!(!read(&[49; 256]));
     let plain = plain(&mut Rng::with_seed(1));
-    for (upper, is_sound) in [(0, true), (1, false)] {
+    for (upper, is_valid) in [(0, true), (1, false)] {
         let position = upper << 55 | 77;
         let entry = Entry::new(SortKey::of(KeyId { position, fingerprint: 0 }), &plain).0;
-        let others = [8; 255].map(|depth| part_bytes(depth, &[])).concat();
-        let bytes = [part_bytes(9, &[entry]), part_bytes(9, &[]), others].concat();
-        assert_eq!(read_dump(&bytes, 100).is_some(), is_sound, "an entry of another part");
+        let others = [8; 255].map(|depth| partition_bytes(depth, &[])).concat();
+        let bytes = [partition_bytes(9, &[entry]), partition_bytes(9, &[]), others].concat();
+        assert_eq!(read_dump(&bytes, 100).is_some(), is_valid, "an entry of another part");
     }
 }
 
@@ -373,9 +374,9 @@ fn partly_loaded_dump_is_cleared_unread() {
     assert_eq!(read.memory_bytes(), full + empty, "nothing was freed yet");
     let mut steps = 0;
     while read.is_freeing() {
-        let before = read.memory_bytes();
+        let previous = read.memory_bytes();
         read.free_some(8);
-        let freed = before - read.memory_bytes();
+        let freed = previous - read.memory_bytes();
         assert!(freed <= 8 * 26 * 256 * 5 / 4 || !read.is_freeing());
         steps += 1;
     }
@@ -390,22 +391,23 @@ fn due_entries_are_found_once_and_cheaply() {
     let (mut index, mut model) = (Index::new(), BTreeMap::new());
     for _ in 0..50_000 {
         let key_id = KeyId { position: rng.u64(..), fingerprint: 0 };
-        let known = known(&mut rng);
-        index.put(key_id, &known);
-        model.insert(key_id, known);
+        let indexed = indexed(&mut rng);
+        index.put(key_id, &indexed);
+        model.insert(key_id, indexed);
     }
     let now = WallTime::from_millis(500);
     // A freed value does not expire again.
-    let is_due =
-        |known: &&Indexed| !known.is_tombstone && known.expires_at.is_some_and(|at| at <= now);
+    let is_due = |indexed: &&Indexed| {
+        !indexed.is_tombstone && indexed.expires_at.is_some_and(|at| at <= now)
+    };
     let due = model.values().filter(is_due).count();
     let mut found = 0;
     for _ in 0..2_000 {
         let mut budget = 100;
         while let Some(key_id) = index.next_due(&mut budget, now) {
             assert!(budget < 100, "a key that is due is not free");
-            let known = index.remove(key_id).unwrap();
-            assert!(known.expires_at.unwrap() <= now);
+            let indexed = index.remove(key_id).unwrap();
+            assert!(indexed.expires_at.unwrap() <= now);
             found += 1;
         }
     }
@@ -417,12 +419,12 @@ fn relocate_requires_the_current_location() {
     let mut rng = Rng::with_seed(1);
     let mut index = Index::new();
     let key_id = KeyId { position: 1, fingerprint: 9 };
-    let known = known(&mut rng);
-    index.put(key_id, &known);
+    let indexed = indexed(&mut rng);
+    index.put(key_id, &indexed);
     let to = Location { file: FileId(3), offset: 16 };
-    assert!(!index.relocate(key_id, to, known.location));
-    assert!(index.relocate(key_id, known.location, to));
-    assert_eq!(index.find(key_id), Some(Indexed { location: to, ..known }));
+    assert!(!index.relocate(key_id, to, indexed.location));
+    assert!(index.relocate(key_id, indexed.location, to));
+    assert_eq!(index.find(key_id), Some(Indexed { location: to, ..indexed }));
 }
 
 #[test]
@@ -452,38 +454,38 @@ fn bulk_merge_keeps_the_newest_records() {
         let mut live = Vec::new();
         let mut gathered = LoadBatch::with_capacity(100);
         for _ in 0..40 {
-            let known_already: Vec<KeyId> = model.keys().copied().collect();
+            let existing: Vec<KeyId> = model.keys().copied().collect();
             for _ in 0..rng.usize(1..600) {
                 let is_old = rng.u8(..3) == 0;
-                let again = rng.choice(&known_already).filter(|_| is_old);
+                let again = rng.choice(&existing).filter(|_| is_old);
                 let key_id = again.copied().unwrap_or_else(|| key_id(&mut rng, clustering));
-                let mut known = known(&mut rng);
-                if let Some(before) = model.get(&key_id) {
-                    known.version = if rng.bool() { before.version } else { known.version };
+                let mut indexed = indexed(&mut rng);
+                if let Some(previous) = model.get(&key_id) {
+                    indexed.version = if rng.bool() { previous.version } else { indexed.version };
                 }
-                gathered.add(key_id, &known);
-                if model.get(&key_id).is_none_or(|before| known.version >= before.version) {
-                    model.insert(key_id, known);
+                gathered.add(key_id, &indexed);
+                if model.get(&key_id).is_none_or(|previous| indexed.version >= previous.version) {
+                    model.insert(key_id, indexed);
                 }
             }
             index.merge(&mut gathered, &mut |merged| match merged {
-                MergeEvent::Added(known) => live.push(*known),
-                MergeEvent::Outdated(known) => {
-                    let at = live.iter().rposition(|one| one == known);
+                MergeEvent::Added(indexed) => live.push(*indexed),
+                MergeEvent::Outdated(indexed) => {
+                    let at = live.iter().rposition(|one| one == indexed);
                     live.swap_remove(at.expect("it was added"));
                 }
             });
             index.assert_invariants();
-            assert!(model.iter().all(|(key_id, known)| index.find(*key_id) == Some(*known)));
+            assert!(model.iter().all(|(key_id, indexed)| index.find(*key_id) == Some(*indexed)));
             assert_eq!(
                 index.totals().key_count + index.totals().tombstone_count,
                 model.len() as u64
             );
         }
         let mut all = Vec::new();
-        index.walk(0, u64::MAX, usize::MAX, &mut |key_id, known| all.push((key_id, known)));
+        index.walk(0, u64::MAX, usize::MAX, &mut |key_id, indexed| all.push((key_id, indexed)));
         assert!(all.into_iter().eq(model.clone()));
-        let places = |known: &Indexed| (known.location, known.version);
+        let places = |indexed: &Indexed| (indexed.location, indexed.version);
         live.sort_unstable_by_key(places);
         let mut expected: Vec<Indexed> = model.into_values().collect();
         expected.sort_unstable_by_key(places);

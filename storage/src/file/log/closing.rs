@@ -25,7 +25,7 @@ enum ClosingProgress {
     AwaitingSync(Contents),
     /// The chunks of the table of contents that remain to be written, and the offset of the next
     /// one.
-    Writing { pieces: VecDeque<Buffer>, offset: u64 },
+    Writing { chunks: VecDeque<Buffer>, offset: u64 },
 }
 
 impl Closing {
@@ -33,14 +33,14 @@ impl Closing {
     pub(super) fn bytes(&self) -> usize {
         match &self.progress {
             ClosingProgress::AwaitingSync(contents) => contents.bytes(),
-            ClosingProgress::Writing { pieces, .. } => pieces.iter().map(Buffer::capacity).sum(),
+            ClosingProgress::Writing { chunks, .. } => chunks.iter().map(Buffer::capacity).sum(),
         }
     }
 }
 
 impl<D: Disk> Log<D> {
     /// Queues the formerly active segment to be sealed once its commits are durable.
-    pub(super) fn begin_closing(&mut self, active: Active) {
+    pub(super) fn start_sealing(&mut self, active: Active) {
         assert!(self.open.is_none(), "the open commit must be closed before its segment");
         assert_eq!(self.file(active.file).state, State::Active);
         self.file_mut(active.file).state = State::Closing;
@@ -93,8 +93,8 @@ impl<D: Disk> Log<D> {
     /// Returns true if the WAL cannot make progress: no operation is in flight, and either writes
     /// are blocked or all segments are sealed and no file is free.
     pub(in crate::file) fn is_stuck(&self) -> bool {
-        let is_over = self.closing.is_empty() && self.free.is_empty();
-        (is_over || self.is_blocked()) && !self.is_busy()
+        let is_exhausted = self.closing.is_empty() && self.free.is_empty();
+        (is_exhausted || self.is_blocked()) && !self.is_busy()
     }
 
     /// Writes the next chunk of the table of contents of a segment whose records are durable.
@@ -111,11 +111,11 @@ impl<D: Disk> Log<D> {
             let data_end = u32::try_from(closing.data_end).expect("a segment has at most 64 MiB");
             let trailer = contents.trailer(data_end, version_max);
             let offset = (file_bytes - contents_bytes(contents.count() as usize)) as u64;
-            let pieces = contents.close(closing.id, &trailer);
-            closing.progress = ClosingProgress::Writing { pieces, offset };
+            let chunks = contents.close(closing.id, &trailer);
+            closing.progress = ClosingProgress::Writing { chunks, offset };
         }
-        let ClosingProgress::Writing { pieces, offset } = &mut closing.progress else { return };
-        let buffer = pieces.pop_front().expect("a segment that is being sealed has a chunk left");
+        let ClosingProgress::Writing { chunks, offset } = &mut closing.progress else { return };
+        let buffer = chunks.pop_front().expect("a segment that is being sealed has a chunk left");
         let (file, at) = (closing.file, *offset);
         *offset += buffer.len() as u64;
         closing.is_writing = true;
@@ -128,17 +128,17 @@ impl<D: Disk> Log<D> {
         assert!(closing.is_writing);
         closing.is_writing = false;
         if let Err(error) = result {
-            if let (ClosingProgress::Writing { pieces, offset }, Some(buffer)) =
+            if let (ClosingProgress::Writing { chunks, offset }, Some(buffer)) =
                 (&mut closing.progress, buffer)
                 && is_out_of_space(error)
             {
                 *offset -= buffer.len() as u64;
-                pieces.push_front(buffer);
+                chunks.push_front(buffer);
                 return self.on_out_of_space(error);
             }
             return self.fail(error);
         }
-        if matches!(&closing.progress, ClosingProgress::Writing { pieces, .. } if pieces.is_empty())
+        if matches!(&closing.progress, ClosingProgress::Writing { chunks, .. } if chunks.is_empty())
         {
             let file = closing.file;
             self.closing.pop_front();

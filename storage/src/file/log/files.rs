@@ -14,7 +14,7 @@ use crate::file::index::FILE_COUNT_MAX;
 const DELETE_INTERVAL: Duration = Duration::from_millis(100);
 /// Bytes released per step, unless the store is idle or the disk is out of space. See
 /// [`Disk::free_some`].
-const FREED_BYTES: u64 = 1 << 20;
+const RELEASE_STEP_BYTES: u64 = 1 << 20;
 /// The pause used while any WAL needs space.
 const DELETE_INTERVAL_SHORT: Duration = Duration::from_millis(5);
 
@@ -55,7 +55,7 @@ pub(in crate::file) struct File {
     pub(in crate::file) live_bytes: u64,
     /// The share of `live_bytes` taken by expired values that are tombstones only in the index. May
     /// be an overestimate if such a record was replaced.
-    pub(in crate::file) buried_bytes: u64,
+    pub(in crate::file) expired_bytes: u64,
     /// Bytes of the tombstones that are not in the index, and the newest origin among them.
     pub(in crate::file) tombstone_bytes: u64,
     pub(in crate::file) tombstone_origin: SegmentId,
@@ -72,7 +72,7 @@ impl File {
             bytes,
             data_end: 0,
             live_bytes: 0,
-            buried_bytes: 0,
+            expired_bytes: 0,
             tombstone_bytes: 0,
             tombstone_origin: SegmentId(0),
             reader_count: 0,
@@ -81,7 +81,7 @@ impl File {
 
     /// Returns the approximate size of the live records after compaction.
     pub(in crate::file) const fn kept_bytes(&self) -> u64 {
-        self.live_bytes.saturating_sub(self.buried_bytes)
+        self.live_bytes.saturating_sub(self.expired_bytes)
     }
 
     pub(in crate::file) const fn has_records(&self) -> bool {
@@ -110,10 +110,10 @@ impl OldestSegments {
         self.oldest.map_or(self.second, |(id, _)| id)
     }
 
-    /// Returns the oldest segment other than the one in the file `apart`.
-    pub(in crate::file) fn oldest_except(&self, apart: FileId) -> SegmentId {
+    /// Returns the oldest segment other than the one in the file `excluded`.
+    pub(in crate::file) fn oldest_except(&self, excluded: FileId) -> SegmentId {
         match self.oldest {
-            Some((id, file)) if file != apart => id,
+            Some((id, file)) if file != excluded => id,
             _ => self.second,
         }
     }
@@ -122,14 +122,14 @@ impl OldestSegments {
 impl<D: Disk> Log<D> {
     /// Prepares a spare file for the next segment, plus one free file.
     pub(super) fn prepare_files(&mut self) {
-        if self.has_ended || self.is_preparing {
+        if self.is_closed || self.is_preparing {
             return;
         }
         self.take_ballast();
-        let (needs_spare, needs_free) = self.needs();
+        let (needs_spare, needs_free) = self.needed_files();
         if needs_spare && let Some(file) = self.take_free() {
-            if let Some(small) = self.spare.take() {
-                self.set_free(small);
+            if let Some(undersized) = self.spare.take() {
+                self.set_free(undersized);
             }
             return self.write_header(file);
         }
@@ -139,30 +139,30 @@ impl<D: Disk> Log<D> {
     }
 
     /// Returns whether a spare file is needed, and whether an additional free file is needed.
-    pub(super) fn needs(&self) -> (bool, bool) {
+    pub(super) fn needed_files(&self) -> (bool, bool) {
         let Some(active) = &self.active else { return (true, false) };
         // Writes are rejected until the ballast is restored.
-        let is_wanted =
-            self.wanted_bytes.is_some() || (self.is_ballast_missing() && self.cannot_create_file());
-        let is_spare_missing = self.spare.is_none_or(|spare| !self.suits(spare));
-        let needs_spare = is_spare_missing && (is_wanted || active.end > active.bytes / 8);
+        let is_urgently_needed = self.waiting_record_bytes.is_some()
+            || (self.is_ballast_missing() && self.cannot_create_file());
+        let is_spare_missing = self.spare.is_none_or(|spare| !self.is_large_enough(spare));
+        let needs_spare = is_spare_missing && (is_urgently_needed || active.end > active.bytes / 8);
         // The free file is requested later than the spare, to give compaction a chance to supply
         // it.
-        (needs_spare, is_wanted || active.end > active.bytes / 2)
+        (needs_spare, is_urgently_needed || active.end > active.bytes / 2)
     }
 
     /// Returns the time at which to retry creating a file, if one is still needed.
     pub(super) fn create_due_at(&self) -> Option<Instant> {
-        let (needs_spare, needs_free) = self.needs();
+        let (needs_spare, needs_free) = self.needed_files();
         let is_needed = needs_spare || (needs_free && self.free.is_empty());
         self.full_until
             .or(self.create_retry_at)
-            .filter(|_| is_needed && !self.has_ended && !self.is_preparing)
+            .filter(|_| is_needed && !self.is_closed && !self.is_preparing)
     }
 
     /// Returns true if a file is large enough for the record that is waiting for the next segment.
-    fn suits(&self, file: FileId) -> bool {
-        self.wanted_bytes.is_none_or(|bytes| fits(self.file(file).bytes as usize, bytes))
+    fn is_large_enough(&self, file: FileId) -> bool {
+        self.waiting_record_bytes.is_none_or(|bytes| fits(self.file(file).bytes as usize, bytes))
     }
 
     /// Takes the largest free file, if it is large enough.
@@ -170,7 +170,7 @@ impl<D: Disk> Log<D> {
         loop {
             let largest = (0..self.free.len()).max_by_key(|at| self.file(self.free[*at]).bytes)?;
             let file = self.free[largest];
-            if !self.suits(file) {
+            if !self.is_large_enough(file) {
                 return None;
             }
             self.free.swap_remove(largest);
@@ -208,7 +208,7 @@ impl<D: Disk> Log<D> {
         while bytes >= 2 * FIRST_FILE_BYTES && bytes as u64 > live_bytes {
             bytes /= 2;
         }
-        while !self.wanted_bytes.is_none_or(|wanted| fits(bytes, wanted))
+        while !self.waiting_record_bytes.is_none_or(|record_len| fits(bytes, record_len))
             && bytes < self.segment_bytes
         {
             bytes *= 2;
@@ -223,7 +223,7 @@ impl<D: Disk> Log<D> {
 
     /// Records that the disk has free space again.
     fn on_space_available(&mut self) {
-        (self.create_retry_at, self.awaits_since) = (None, None);
+        (self.create_retry_at, self.space_wait_started_at) = (None, None);
         if self.full_until.take().is_some() {
             tracing::info!("disk space is available again; the write-ahead log can grow");
         }
@@ -352,7 +352,7 @@ impl<D: Disk> Log<D> {
         }
         self.on_writable();
         self.set_free(file);
-        self.freed_last = Some(file);
+        self.last_freed = Some(file);
         if self.free.len() > 1 || self.spare.is_some() {
             self.on_space_available();
         }
@@ -362,15 +362,15 @@ impl<D: Disk> Log<D> {
     /// releases a removed file's space.
     pub(super) fn delete_due_at(&self) -> Option<Instant> {
         // Until the first segment exists, a free file may hold the only copy of the promise.
-        let is_begun = self.active.is_some() && !self.has_ended;
-        let has_more = self.free.len() > 1 && is_begun;
-        let pause = if self.is_space_wanted() { DELETE_INTERVAL_SHORT } else { DELETE_INTERVAL };
-        (has_more || self.holds_removed).then_some(self.deleted_at + pause)
+        let is_running = self.active.is_some() && !self.is_closed;
+        let has_more = self.free.len() > 1 && is_running;
+        let pause = if self.needs_space() { DELETE_INTERVAL_SHORT } else { DELETE_INTERVAL };
+        (has_more || self.has_unreleased_space).then_some(self.deleted_at + pause)
     }
 
     /// Records whether the store is nearly idle.
-    pub(in crate::file) fn set_unused(&mut self, is_unused: bool) {
-        self.is_unused = is_unused;
+    pub(in crate::file) fn set_idle(&mut self, is_idle: bool) {
+        self.is_idle = is_idle;
     }
 
     /// When due, releases space of the last removed file or removes a surplus free file. The most
@@ -381,13 +381,13 @@ impl<D: Disk> Log<D> {
             return;
         }
         self.deleted_at = self.now;
-        if self.holds_removed {
-            let is_urgent = self.is_unused || self.is_space_wanted();
-            let bytes = if is_urgent { u64::MAX } else { FREED_BYTES };
-            self.holds_removed = self.disk.free_some(bytes);
+        if self.has_unreleased_space {
+            let is_urgent = self.is_idle || self.needs_space();
+            let bytes = if is_urgent { u64::MAX } else { RELEASE_STEP_BYTES };
+            self.has_unreleased_space = self.disk.free_some(bytes);
             return;
         }
-        let others = (0..self.free.len()).filter(|at| Some(self.free[*at]) != self.freed_last);
+        let others = (0..self.free.len()).filter(|at| Some(self.free[*at]) != self.last_freed);
         if let Some(at) = others.min_by_key(|at| self.file(self.free[*at]).bytes) {
             let file = self.free.swap_remove(at);
             self.file_mut(file).state = State::Releasing;

@@ -186,7 +186,7 @@ pub(super) struct Log<D> {
     is_preparing: bool,
     /// Size of a record that did not fit. It needs the next segment, even if the active one is
     /// nearly empty.
-    wanted_bytes: Option<usize>,
+    waiting_record_bytes: Option<usize>,
     /// Size of the next new file.
     next_file_bytes: usize,
     next_id: SegmentId,
@@ -208,14 +208,14 @@ pub(super) struct Log<D> {
     /// Files with writes that need a sync.
     unsynced: Vec<FileId>,
     /// Position up to which the WAL should become durable as soon as possible.
-    wanted: LogPosition,
+    sync_target: LogPosition,
     /// Time since which written data has been waiting to become durable.
     written_since: Option<Instant>,
     pub(super) version_max: Version,
     pub(super) floor: Version,
     pub(super) promised: Version,
     /// The segment that contains the latest promise.
-    promise_in: SegmentId,
+    promise_segment: SegmentId,
     /// Id of the hash key used to compute tokens.
     pub(super) token_key: u64,
     /// End of the WAL before this run. Cleared once a header records it durably.
@@ -234,11 +234,11 @@ pub(super) struct Log<D> {
     /// While this node is releasing space: when to retry creating a file, and when the first
     /// attempt failed.
     create_retry_at: Option<Instant>,
-    awaits_since: Option<Instant>,
+    space_wait_started_at: Option<Instant>,
     /// Time at which to retry after a write ran out of space.
     blocked_until: Option<Instant>,
     /// True if the disk is too low on space for writes into existing files.
-    is_short: bool,
+    is_low_on_space: bool,
     space: SpaceHandle,
     /// True if compaction is about to free files.
     expects_space: bool,
@@ -247,19 +247,19 @@ pub(super) struct Log<D> {
     credit: Option<u64>,
     has_failed: bool,
     /// True once the WAL is closed to appends.
-    has_ended: bool,
+    is_closed: bool,
     now: Instant,
     pub(super) counters: Counters,
     // Commit buffers kept for reuse.
     pool: Vec<Buffer>,
     /// The file that was last marked as free.
-    freed_last: Option<FileId>,
+    last_freed: Option<FileId>,
     /// Time of the last removal of a free file.
     deleted_at: Instant,
     /// True if the store is nearly idle.
-    is_unused: bool,
+    is_idle: bool,
     /// True while removed files may still occupy space.
-    holds_removed: bool,
+    has_unreleased_space: bool,
 }
 
 impl<D: Disk> Log<D> {
@@ -288,7 +288,7 @@ impl<D: Disk> Log<D> {
             free,
             half_free: Vec::new(),
             is_preparing: false,
-            wanted_bytes: None,
+            waiting_record_bytes: None,
             next_file_bytes: next_file_bytes.min(segment_bytes),
             next_id: SegmentId(segment_max.0 + 1),
             open: None,
@@ -302,12 +302,12 @@ impl<D: Disk> Log<D> {
             durable_end: (SegmentId(0), 0),
             written_end: (SegmentId(0), 0),
             unsynced: Vec::new(),
-            wanted: LogPosition(0),
+            sync_target: LogPosition(0),
             written_since: None,
             version_max,
             floor,
             promised: Version::ZERO,
-            promise_in: SegmentId(0),
+            promise_segment: SegmentId(0),
             token_key,
             before: None,
             pending_marks: (Version::ZERO, Version::ZERO),
@@ -317,21 +317,21 @@ impl<D: Disk> Log<D> {
             ballast: None,
             keeps_ballast: false,
             create_retry_at: None,
-            awaits_since: None,
+            space_wait_started_at: None,
             blocked_until: None,
-            is_short: false,
+            is_low_on_space: false,
             space: SpaceHandle::default(),
             expects_space: false,
             credit: None,
             has_failed: false,
-            has_ended: false,
+            is_closed: false,
             now: Instant::ZERO,
             counters: Counters::default(),
             pool: Vec::new(),
-            freed_last: None,
+            last_freed: None,
             deleted_at: Instant::ZERO,
-            is_unused: false,
-            holds_removed: false,
+            is_idle: false,
+            has_unreleased_space: false,
         }
     }
 
@@ -349,7 +349,7 @@ impl<D: Disk> Log<D> {
 
     /// Returns true if the disk has no space for more values.
     pub(super) fn is_full(&self) -> bool {
-        self.cannot_create_file() || self.is_blocked() || self.is_short
+        self.cannot_create_file() || self.is_blocked() || self.is_low_on_space
     }
 
     /// Returns true if no file can be created.
@@ -366,7 +366,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// Returns true if a record of `bytes` bytes fits into a segment.
-    pub(super) fn may_hold(&self, bytes: usize) -> bool {
+    pub(super) fn fits_segment(&self, bytes: usize) -> bool {
         fits(self.segment_bytes, bytes)
     }
 
@@ -406,7 +406,7 @@ impl<D: Disk> Log<D> {
         open.record_count += 1;
         if append.kind == Kind::Promise {
             self.promised = self.promised.max(version);
-            self.promise_in = active.id;
+            self.promise_segment = active.id;
         } else if append.kind.has_version() {
             self.version_max = self.version_max.max(version);
         }
@@ -468,17 +468,17 @@ impl<D: Disk> Log<D> {
         let spare = self.spare.filter(|_| self.may_roll(priority));
         let fits = |spare: &FileId| fits(self.file(*spare).bytes as usize, bytes);
         let Some(spare) = spare.filter(fits) else {
-            self.wanted_bytes = Some(self.wanted_bytes.unwrap_or(0).max(bytes));
+            self.waiting_record_bytes = Some(self.waiting_record_bytes.unwrap_or(0).max(bytes));
             // A deletion waits for the space that compaction is about to free.
-            let waits = !priority.adds_data() && self.expects_space;
-            let is_full = self.full_until.is_some() && !waits;
+            let should_wait = !priority.adds_data() && self.expects_space;
+            let is_full = self.full_until.is_some() && !should_wait;
             return Err(if is_full { Refusal::Full } else { Refusal::Busy });
         };
         self.spare = None;
-        self.wanted_bytes = None;
+        self.waiting_record_bytes = None;
         self.close_commit();
         if let Some(before) = self.active.take() {
-            self.begin_closing(before);
+            self.start_sealing(before);
         }
         self.activate(spare);
         Ok(())
@@ -528,25 +528,25 @@ impl<D: Disk> Log<D> {
 
     /// Returns true if the active segment contains the latest promise.
     pub(super) fn has_promise(&self) -> bool {
-        self.active.as_ref().is_some_and(|active| active.id == self.promise_in)
+        self.active.as_ref().is_some_and(|active| active.id == self.promise_segment)
     }
 
     /// Closes the WAL to appends and starts sealing the last segment.
     pub(super) fn end(&mut self) {
-        self.has_ended = true;
+        self.is_closed = true;
         self.close_commit();
         if let Some(active) = self.active.take() {
             if active.contents.count() == 0 {
                 self.file_mut(active.file).state = State::Spare;
             } else {
-                self.begin_closing(active);
+                self.start_sealing(active);
             }
         }
     }
 
     /// Makes all appended records durable with the next write.
     pub(super) fn request_commit(&mut self) {
-        self.wanted = self.position;
+        self.sync_target = self.position;
     }
 
     /// Starts the disk operations that are due.
@@ -556,7 +556,7 @@ impl<D: Disk> Log<D> {
             return;
         }
         self.recheck_space();
-        if self.is_pausing() {
+        if self.is_backing_off() {
             return self.delete_free();
         }
         self.prepare_files();
@@ -571,7 +571,7 @@ impl<D: Disk> Log<D> {
         if self.needs_sync_first() {
             return self.sync();
         }
-        if self.wants_commit() {
+        if self.should_commit() {
             if self.queue.is_empty() {
                 self.close_commit();
             }
@@ -579,7 +579,7 @@ impl<D: Disk> Log<D> {
                 return self.write_commit(commit);
             }
         }
-        if self.wants_sync() {
+        if self.should_sync() {
             self.sync();
         }
     }
@@ -604,7 +604,7 @@ impl<D: Disk> Log<D> {
             Purpose::Header(file) => self.complete_header(file, result),
             Purpose::Free(file) => self.complete_free(file, result),
             Purpose::Delete(file) => {
-                self.holds_removed = true;
+                self.has_unreleased_space = true;
                 if let Err(error) = result {
                     // Do not reuse the file number, because a snapshot may also link to the file.
                     tracing::warn!(file = self.disk.name(file), %error, "cannot remove a WAL file");
@@ -620,9 +620,9 @@ impl<D: Disk> Log<D> {
     /// and a second sync would not reveal it.
     fn fail(&mut self, error: &io::Error) {
         self.has_failed = true;
-        let directory = self.active.as_ref().map(|active| self.disk.name(active.file));
+        let file_name = self.active.as_ref().map(|active| self.disk.name(active.file));
         tracing::error!(
-            file = directory.unwrap_or_default(),
+            file = file_name.unwrap_or_default(),
             %error,
             "a write to the write-ahead log failed; the shard is now read-only"
         );

@@ -21,7 +21,7 @@ impl<D: Disk> Log<D> {
         if self.has_failed {
             return None;
         }
-        if self.is_pausing() {
+        if self.is_backing_off() {
             return [self.blocked_until, self.delete_due_at()].into_iter().flatten().min();
         }
         let is_idle = self.in_flight.is_none();
@@ -66,17 +66,19 @@ impl<D: Disk> Log<D> {
     }
 
     /// Returns true if a commit should be written as soon as the disk is free.
-    pub(super) fn wants_commit(&self) -> bool {
+    pub(super) fn should_commit(&self) -> bool {
         if !self.queue.is_empty() {
             return true;
         }
         let Some(open) = &self.open else { return false };
-        self.wanted >= open.position || open.bytes.len() >= COMMIT_BYTES_LAZY || self.is_overdue()
+        self.sync_target >= open.position
+            || open.bytes.len() >= COMMIT_BYTES_LAZY
+            || self.is_overdue()
     }
 
     /// Returns true if written records must be made durable as soon as possible.
-    pub(super) fn wants_sync(&self) -> bool {
-        self.wanted > self.durable
+    pub(super) fn should_sync(&self) -> bool {
+        self.sync_target > self.durable
     }
 
     /// Returns true if written records must be synced before more is written. Under heavy load
@@ -85,7 +87,7 @@ impl<D: Disk> Log<D> {
         let is_overdue = matches!(self.durability, Durability::Interval(_))
             && self.written_since.is_some()
             && self.is_overdue();
-        let waits = |it: &Closing| it.after > self.durable && it.after <= self.written;
-        is_overdue || self.closing.front().is_some_and(waits)
+        let awaits_sync = |it: &Closing| it.after > self.durable && it.after <= self.written;
+        is_overdue || self.closing.front().is_some_and(awaits_sync)
     }
 }

@@ -33,29 +33,29 @@ impl<D: Disk> Log<D> {
     /// Publishes whether this WAL can release space. `has_emptied` is true if compacted files are
     /// waiting to be freed.
     pub(in crate::file) fn publish_surplus(&mut self, has_emptied: bool) {
-        let is_leaving = |it: &Purpose| matches!(it, Purpose::Free(_) | Purpose::Delete(_));
-        let gives = has_emptied
-            || self.holds_removed
+        let is_release = |it: &Purpose| matches!(it, Purpose::Free(_) | Purpose::Delete(_));
+        let can_release = has_emptied
+            || self.has_unreleased_space
             || self.free.len() > 1
-            || self.operations.values().any(is_leaving);
-        self.space.set_can_release(gives);
+            || self.operations.values().any(is_release);
+        self.space.set_can_release(can_release);
     }
 
     /// Returns true if space must be released as fast as possible.
-    pub(super) fn is_space_wanted(&self) -> bool {
-        self.is_full() || self.space.is_wanted(self.now)
+    pub(super) fn needs_space(&self) -> bool {
+        self.is_full() || self.space.is_space_requested(self.now)
     }
 
     /// Handles a failure to create a file. Returns true if space will be available soon, in which
     /// case writes wait for it.
     pub(super) fn awaits_space(&mut self) -> bool {
-        let since = *self.awaits_since.get_or_insert(self.now);
+        let since = *self.space_wait_started_at.get_or_insert(self.now);
         // Startup does not wait, because reads can be served without an active segment.
-        let is_coming = self.has_active()
+        let is_space_expected = self.has_active()
             && self.now.saturating_since(since) < SPACE_WAIT_MAX
-            && self.space.want(self.now);
-        self.create_retry_at = is_coming.then(|| self.now + CREATE_RETRY);
-        is_coming
+            && self.space.request_space(self.now);
+        self.create_retry_at = is_space_expected.then(|| self.now + CREATE_RETRY);
+        is_space_expected
     }
 
     /// Handles a write into an existing file that ran out of space. The write is retried later.
@@ -80,24 +80,24 @@ impl<D: Disk> Log<D> {
     }
 
     /// Returns true if it is too early to retry.
-    pub(super) fn is_pausing(&self) -> bool {
+    pub(super) fn is_backing_off(&self) -> bool {
         self.blocked_until.is_some_and(|until| self.now < until)
     }
 
     /// Rechecks for free space in the cases where no pending write would detect it.
     pub(super) fn recheck_space(&mut self) {
-        if self.is_short {
-            self.is_short = self.disk.is_low_on_space();
+        if self.is_low_on_space {
+            self.is_low_on_space = self.disk.is_low_on_space();
         }
-        if self.is_blocked() && !self.is_pausing() && !self.has_writes() {
+        if self.is_blocked() && !self.is_backing_off() && !self.has_pending_writes() {
             self.on_writable();
         }
     }
 
     /// Returns true if a write is pending, whose outcome will show whether space is available.
-    fn has_writes(&self) -> bool {
+    fn has_pending_writes(&self) -> bool {
         let commits = self.queue.len() + usize::from(self.open.is_some());
-        let (needs_spare, needs_free) = self.needs();
+        let (needs_spare, needs_free) = self.needed_files();
         let needs_file = needs_spare || needs_free || !self.half_free.is_empty();
         commits > 0 || !self.closing.is_empty() || needs_file || self.is_busy()
     }
@@ -109,8 +109,8 @@ impl<D: Disk> Log<D> {
         }
         // Check once per commit. Deletions may use the last free blocks.
         if priority.adds_data() && self.open.is_none() {
-            self.is_short = self.disk.is_low_on_space();
+            self.is_low_on_space = self.disk.is_low_on_space();
         }
-        self.is_short && priority.adds_data()
+        self.is_low_on_space && priority.adds_data()
     }
 }

@@ -13,8 +13,8 @@ impl<D: Disk> Log<D> {
         }
         if self.is_unwritable(priority) {
             // Compaction can retry later.
-            let is_moved = priority == Priority::Compaction;
-            return Err(if is_moved { Refusal::Busy } else { Refusal::Unwritable });
+            let is_compaction = priority == Priority::Compaction;
+            return Err(if is_compaction { Refusal::Busy } else { Refusal::Unwritable });
         }
         if priority != Priority::Compaction && self.is_late() {
             return Err(Refusal::Busy);
@@ -59,34 +59,34 @@ impl<D: Disk> Log<D> {
         let open_bytes = self.open.as_ref().map_or(COMMIT_HEADER_BYTES, |open| open.bytes.len());
         let end = (active.end + open_bytes + bytes).next_multiple_of(BLOCK_BYTES);
         let contents = contents_bytes(active.contents.count() as usize + 1);
-        end + contents + self.kept_bytes(active.bytes, priority) <= active.bytes
+        end + contents + self.reserved_for_others(active.bytes, priority) <= active.bytes
     }
 
     /// Returns the bytes of the active segment that are reserved for higher priorities.
-    pub(super) fn kept_bytes(&self, bytes: usize, priority: Priority) -> usize {
-        let is_last = self.is_last();
+    pub(super) fn reserved_for_others(&self, bytes: usize, priority: Priority) -> usize {
+        let is_last_segment = self.is_last_segment();
         match priority {
             Priority::Compaction => 0,
             // Compaction has nothing to copy.
-            Priority::Deletion if self.is_alone() => 0,
+            Priority::Deletion if self.has_single_segment() => 0,
             // Compaction needs the entire segment for the records that it copies.
-            Priority::Deletion if is_last && self.expects_space => bytes,
-            Priority::Deletion if is_last => bytes - reserve_bytes(bytes),
+            Priority::Deletion if is_last_segment && self.expects_space => bytes,
+            Priority::Deletion if is_last_segment => bytes - reserve_bytes(bytes),
             Priority::Deletion => 0,
             Priority::Ordinary if self.is_ballast_missing() && self.cannot_create_file() => bytes,
-            Priority::Ordinary | Priority::Repair if is_last => bytes,
+            Priority::Ordinary | Priority::Repair if is_last_segment => bytes,
             Priority::Ordinary | Priority::Repair if self.may_roll(priority) => 0,
             Priority::Ordinary | Priority::Repair => reserve_bytes(bytes),
         }
     }
 
     /// Returns true if all records are in one file.
-    fn is_alone(&self) -> bool {
+    fn has_single_segment(&self) -> bool {
         self.files.iter().flatten().filter(|file| file.has_records()).count() <= 1
     }
 
     /// Returns true if no file is available after the active one, even for compaction.
-    pub(super) fn is_last(&self) -> bool {
+    pub(super) fn is_last_segment(&self) -> bool {
         self.cannot_create_file()
             && self.spare.is_none()
             && self.free.is_empty()
@@ -103,17 +103,17 @@ impl<D: Disk> Log<D> {
     /// Returns true if even deletions have no space, and only compaction can free some.
     pub(in crate::file) fn is_starving(&self) -> bool {
         self.cannot_create_file()
-            && self.wanted_bytes.is_some()
+            && self.waiting_record_bytes.is_some()
             && !self.may_roll(Priority::Deletion)
     }
 
     /// If the active segment is the last, returns how many bytes of records compaction can copy
     /// into it. Half of the free space is left for their table of contents entries.
     pub(in crate::file) fn last_segment_space(&self) -> Option<u64> {
-        let active = self.active.as_ref().filter(|_| self.is_last())?;
+        let active = self.active.as_ref().filter(|_| self.is_last_segment())?;
         let contents = contents_bytes(active.contents.count() as usize);
-        let taken = active.end + contents + 4 * BLOCK_BYTES;
-        Some(active.bytes.saturating_sub(taken) as u64 / 2)
+        let used = active.end + contents + 4 * BLOCK_BYTES;
+        Some(active.bytes.saturating_sub(used) as u64 / 2)
     }
 
     /// Returns true while a file is being marked as free.
@@ -123,16 +123,16 @@ impl<D: Disk> Log<D> {
 
     /// Returns true if waiting clients may retry.
     pub(in crate::file) fn accepts_writes(&self) -> bool {
-        let is_coming = self.is_preparing
+        let is_space_expected = self.is_preparing
             || self.create_retry_at.is_some()
             || (self.cannot_create_file() && self.expects_space);
-        let has_space = self.may_roll(Priority::Ordinary) || !is_coming;
-        let takes = has_space
+        let has_space = self.may_roll(Priority::Ordinary) || !is_space_expected;
+        let can_accept = has_space
             && self.queue_bytes <= QUEUE_BYTES_MAX / 2
             && self.credit != Some(0)
             && !self.is_late();
         // After a failure, waiting clients must retry so that they receive the error.
-        self.has_failed || self.is_blocked() || takes
+        self.has_failed || self.is_blocked() || can_accept
     }
 
     /// Sets whether compaction is about to free files.

@@ -51,9 +51,9 @@ impl Rig {
         self.log.turn(self.now);
     }
 
-    fn run_until(&mut self, is_wanted: impl Fn(&Log<SimulatedDisk>) -> bool) {
+    fn run_until(&mut self, condition: impl Fn(&Log<SimulatedDisk>) -> bool) {
         for _ in 0..TICKS_MAX {
-            if is_wanted(&self.log) {
+            if condition(&self.log) {
                 return;
             }
             self.turn(TICK);
@@ -195,16 +195,16 @@ fn full_disk_is_retried_only_when_needed() {
 #[test]
 fn spare_files_are_made_ahead_of_need() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
-    let mut made = Vec::new();
+    let mut created_at = Vec::new();
     for _ in 0..SEGMENT_BYTES * 3 / 4 / BLOCK_BYTES {
         let count = rig.log.files.len();
         rig.append(500, Priority::Ordinary).unwrap();
         rig.run_until(Log::is_quiet);
         if rig.log.files.len() > count {
-            made.push(rig.log.active.as_ref().unwrap().end / BLOCK_BYTES);
+            created_at.push(rig.log.active.as_ref().unwrap().end / BLOCK_BYTES);
         }
     }
-    assert_eq!(made, [9, 33], "of 64 blocks");
+    assert_eq!(created_at, [9, 33], "of 64 blocks");
 }
 
 /// File sizes follow the amount of live data, not the total ever written.
@@ -256,9 +256,9 @@ fn small_spare_file_yields_to_larger_one() {
 #[test]
 fn surplus_files_are_removed_singly_smallest_first() {
     let sizes = [1, 2, 3, 4, 5, 6].map(|size| size << 20);
-    for is_unused in [false, true] {
+    for is_idle in [false, true] {
         let mut rig = Rig::with_files(8 << 20, Durability::Commit, &sizes);
-        rig.log.set_unused(is_unused);
+        rig.log.set_idle(is_idle);
         let mut steps = Vec::new();
         while let Some(due) = rig.log.due_at() {
             rig.turn(due.saturating_since(rig.now) - Duration::from_nanos(1));
@@ -268,7 +268,7 @@ fn surplus_files_are_removed_singly_smallest_first() {
             rig.run_until(|log| !log.is_busy());
             steps.push(rig.log.files.iter().flatten().map(|file| file.bytes >> 20).min());
         }
-        let expected = if is_unused { [2, 2, 2, 2, 2] } else { [2, 3, 4, 5, 6] };
+        let expected = if is_idle { [2, 2, 2, 2, 2] } else { [2, 3, 4, 5, 6] };
         let steps: Vec<usize> =
             steps.chunk_by(|one, next| one == next).map(<[Option<u32>]>::len).collect();
         assert_eq!(steps[..4], expected[..4], "a removal, and its steps");
@@ -279,11 +279,11 @@ fn surplus_files_are_removed_singly_smallest_first() {
 #[test]
 fn full_queue_blocks_clients_until_half_drains() {
     let mut rig = Rig::with_files(64 << 20, Durability::Commit, &[64 << 20]);
-    let (mut taken, len) = (0, 100 << 10);
+    let (mut accepted, len) = (0, 100 << 10);
     while rig.append(len, Priority::Ordinary).is_ok() {
-        taken += len;
+        accepted += len;
     }
-    assert!((16 << 20..17 << 20).contains(&taken), "{taken}");
+    assert!((16 << 20..17 << 20).contains(&accepted), "{accepted}");
     assert!(rig.log.queue.iter().all(|commit| commit.bytes.len() <= 512 << 10));
     rig.append(len, Priority::Deletion).unwrap();
     rig.run_until(Log::accepts_writes);
@@ -298,20 +298,20 @@ fn full_queue_blocks_clients_until_half_drains() {
 #[test]
 fn lagging_compaction_throttles_clients() {
     let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
-    let taken = |rig: &mut Rig| {
+    let accepted = |rig: &mut Rig| {
         (0..100).take_while(|_| rig.append(1_000, Priority::Ordinary).is_ok()).count()
     };
     rig.log.set_credit(Some(5_000));
-    assert_eq!(taken(&mut rig), 5);
+    assert_eq!(accepted(&mut rig), 5);
     assert!(!rig.log.accepts_writes());
     rig.append(1_000, Priority::Deletion).unwrap();
     rig.log.set_credit(Some(5_000));
-    assert_eq!(taken(&mut rig), 0, "it is still behind");
+    assert_eq!(accepted(&mut rig), 0, "it is still behind");
     rig.log.add_credit(3_000);
     assert!(rig.log.accepts_writes());
-    assert_eq!(taken(&mut rig), 3);
+    assert_eq!(accepted(&mut rig), 3);
     rig.log.set_credit(None);
-    assert_eq!(taken(&mut rig), 100);
+    assert_eq!(accepted(&mut rig), 100);
 }
 
 /// Data is synced after half of the interval, and clients wait if it is not durable after the full

@@ -18,7 +18,7 @@ pub(super) struct Part {
     /// Index of the record in its window.
     pub(super) item: u32,
     pub(super) key_id: KeyId,
-    pub(super) known: Indexed,
+    pub(super) indexed: Indexed,
     /// Number of bytes needed from the start of the record.
     pub(super) bytes: usize,
     pub(super) needs_value: bool,
@@ -26,7 +26,7 @@ pub(super) struct Part {
 
 impl Part {
     fn offset(&self) -> usize {
-        self.known.location.offset as usize
+        self.indexed.location.offset as usize
     }
 
     fn end(&self) -> usize {
@@ -51,7 +51,7 @@ impl Chunk {
         let offset = part.offset() / BLOCK_BYTES * BLOCK_BYTES;
         Self {
             window: 0,
-            file: part.known.location.file,
+            file: part.indexed.location.file,
             offset,
             end: part.end(),
             parts: vec![part],
@@ -71,7 +71,7 @@ impl Chunk {
     pub(super) fn add(&mut self, part: Part) -> bool {
         let last = self.parts.last().map_or(0, Part::offset);
         let end = self.end.max(part.end());
-        let is_close = part.known.location.file == self.file
+        let is_close = part.indexed.location.file == self.file
             && part.offset() > last
             && part.offset() <= self.end + GAP_BYTES_MAX
             && end - self.offset <= BYTES_MAX
@@ -96,7 +96,7 @@ mod tests {
         Part {
             item: 0,
             key_id: KeyId { position: 0, fingerprint: 0 },
-            known: Indexed {
+            indexed: Indexed {
                 location: Location { file: FileId(file), offset },
                 version: Version::ZERO,
                 expires_at: None,

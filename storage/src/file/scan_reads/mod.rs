@@ -56,13 +56,13 @@ const GROWTH: usize = 8;
 /// size.
 const SMALL_LOG_BYTES: u64 = 64 << 20;
 /// With this many unread windows, further windows are only as long as a step.
-const LONG_COUNT_MAX: usize = 4;
+const LONG_WINDOW_COUNT_MAX: usize = 4;
 /// Limits on the bytes and the number of in-flight reads.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 const IN_FLIGHT_COUNT_MAX: usize = 64;
 /// Memory limit and retention time for unreferenced windows.
-const KEPT_BYTES_MAX: usize = 8 << 20;
-const KEPT_TIME: Duration = Duration::from_secs(5);
+const UNREFERENCED_BYTES_MAX: usize = 8 << 20;
+const RETENTION_TIME: Duration = Duration::from_secs(5);
 /// Number of buffers pooled for further reads.
 const BUFFER_COUNT_MAX: usize = 4;
 /// Length of a record prefix that usually contains the key.
@@ -81,7 +81,7 @@ pub(super) struct ScanReads {
     in_flight: BTreeMap<OpId, Chunk>,
     in_flight_bytes: usize,
     /// The number of the window that each ready ticket holds in memory.
-    held: BTreeMap<Ticket, u64>,
+    pinned: BTreeMap<Ticket, u64>,
     buffers: Vec<Buffer>,
 }
 
@@ -141,26 +141,27 @@ impl ScanReads {
     /// Releases a ticket's hold on its window. Returns false if the ticket does not belong to a
     /// scan.
     fn release(&mut self, ticket: Ticket, now: Instant) -> bool {
-        let Some(number) = self.held.remove(&ticket) else { return false };
+        let Some(number) = self.pinned.remove(&ticket) else { return false };
         let window = self.windows.iter_mut().find(|it| it.number == number);
         let window = window.expect("a window outlives its tickets");
-        window.held_count -= 1;
+        window.pin_count -= 1;
         window.used_at = now;
-        while self.kept_bytes() > KEPT_BYTES_MAX {
-            let kept = (0..self.windows.len()).filter(|at| self.windows[*at].is_kept());
-            let oldest = kept.min_by_key(|at| self.windows[*at].used_at);
+        while self.unreferenced_bytes() > UNREFERENCED_BYTES_MAX {
+            let unreferenced =
+                (0..self.windows.len()).filter(|at| self.windows[*at].is_unreferenced());
+            let oldest = unreferenced.min_by_key(|at| self.windows[*at].used_at);
             self.windows.remove(oldest.expect("an unreferenced window exists"));
         }
         true
     }
 
-    fn kept_bytes(&self) -> usize {
-        self.windows.iter().filter(|it| it.is_kept()).map(ScanWindow::memory_bytes).sum()
+    fn unreferenced_bytes(&self) -> usize {
+        self.windows.iter().filter(|it| it.is_unreferenced()).map(ScanWindow::memory_bytes).sum()
     }
 
     /// Drops the windows that have been unreferenced for longer than the retention time.
-    fn forget_unused(&mut self, now: Instant) {
-        self.windows.retain(|it| !it.is_kept() || it.used_at + KEPT_TIME > now);
+    fn drop_stale_windows(&mut self, now: Instant) {
+        self.windows.retain(|it| !it.is_unreferenced() || it.used_at + RETENTION_TIME > now);
         if self.windows.is_empty() {
             self.buffers = Vec::new();
         }
@@ -200,12 +201,12 @@ impl<D: Disk> FileStorage<D> {
         &mut self,
         from: u64,
         end: Option<u64>,
-        wanted: &[Visit],
+        visits: &[Visit],
     ) -> Ticket {
         let ticket = self.reads.ticket();
         let mut window = ScanWindow::new(Content::Records, from, COUNT_MAX);
-        for visit in wanted {
-            window.add(visit.key_id, visit.known.location);
+        for visit in visits {
+            window.add(visit.key_id, visit.indexed.location);
             if let Some(mutation) = self.mutation_of(visit) {
                 window.put_last(&mutation);
             }
@@ -219,7 +220,7 @@ impl<D: Disk> FileStorage<D> {
     /// Returns the number of keys for a window that starts at position `from`.
     fn count_max(&self, from: u64, budget: usize) -> usize {
         let windows = &self.scan_reads.windows;
-        if windows.iter().filter(|it| !it.is_read()).count() >= LONG_COUNT_MAX {
+        if windows.iter().filter(|it| !it.is_read()).count() >= LONG_WINDOW_COUNT_MAX {
             return budget;
         }
         let files = self.log.files.iter().flatten();
@@ -227,8 +228,8 @@ impl<D: Disk> FileStorage<D> {
             return COUNT_MAX;
         }
         // A scan that has consumed the previous window will probably continue.
-        let before = windows.iter().find(|it| it.end == Some(from));
-        before.map_or(budget, |it| it.count_max * GROWTH).clamp(budget, COUNT_MAX)
+        let previous = windows.iter().find(|it| it.end == Some(from));
+        previous.map_or(budget, |it| it.count_max * GROWTH).clamp(budget, COUNT_MAX)
     }
 
     /// Shortens a step so that it ends before a record that is not in memory. Returns the number of
@@ -261,7 +262,7 @@ impl<D: Disk> FileStorage<D> {
         }
         self.select_keys();
         self.submit_scan_reads();
-        self.scan_reads.forget_unused(self.log.now());
+        self.scan_reads.drop_stale_windows(self.log.now());
     }
 
     /// Selects the next keys for one window.
@@ -272,15 +273,15 @@ impl<D: Disk> FileStorage<D> {
         let mut window = self.scan_reads.windows.remove(at);
         let from = window.selecting.take().expect("the window is being selected");
         let budget = (window.count_max - window.count()).min(COUNT_PER_TICK);
-        let next = self.index.walk(from, u64::MAX, budget, &mut |key_id, known| {
-            if self.shows_key(&known) {
-                window.add(key_id, known.location);
-                if let Some(key) = self.key_of(key_id, &known) {
-                    window.put_last(&Mutation::new(key, None, known.version));
+        let next = self.index.walk(from, u64::MAX, budget, &mut |key_id, indexed| {
+            if self.is_scannable(&indexed) {
+                window.add(key_id, indexed.location);
+                if let Some(key) = self.key_of(key_id, &indexed) {
+                    window.put_last(&Mutation::new(key, None, indexed.version));
                 }
             }
         });
-        if next.is_some() && window.wants_more() {
+        if next.is_some() && window.can_select_more() {
             window.selecting = next;
         } else {
             window.end_selection(next);
@@ -289,9 +290,9 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Returns true if a key scan includes the record.
-    pub(super) fn shows_key(&self, known: &Indexed) -> bool {
-        let is_live = !known.is_tombstone && !is_past(known.expires_at, self.now);
-        is_live && !self.damaged_locations.contains(&known.location)
+    pub(super) fn is_scannable(&self, indexed: &Indexed) -> bool {
+        let is_live = !indexed.is_tombstone && !is_past(indexed.expires_at, self.now);
+        is_live && !self.damaged_locations.contains(&indexed.location)
     }
 
     /// Submits reads, oldest window first, and makes the tickets of completed windows ready.
@@ -307,8 +308,8 @@ impl<D: Disk> FileStorage<D> {
         }
         for window in self.scan_reads.windows.iter_mut().filter(|it| it.is_read()) {
             for ticket in window.waiting.drain(..) {
-                window.held_count += 1;
-                self.scan_reads.held.insert(ticket, window.number);
+                window.pin_count += 1;
+                self.scan_reads.pinned.insert(ticket, window.number);
                 let result = window.error.clone().map_or(Ok(()), Err);
                 self.reads.set_ready(ticket, result);
             }
@@ -332,33 +333,33 @@ impl<D: Disk> FileStorage<D> {
     /// records are in memory or gone.
     fn next_chunk(&self, window: &mut ScanWindow) -> Option<Chunk> {
         let mut chunk: Option<Chunk> = None;
-        while let Some(Unread { item, whole_bytes, .. }) = window.unread.last().copied() {
-            let known =
+        while let Some(Unread { item, full_len, .. }) = window.unread.last().copied() {
+            let indexed =
                 window.key_id(item).and_then(|key_id| Some((key_id, self.index.find(key_id)?)));
             // The key may have been deleted since it was selected, or the window may have been
             // shortened.
-            let Some((key_id, known)) = known else {
+            let Some((key_id, indexed)) = indexed else {
                 window.unread.pop();
                 continue;
             };
-            let needs_value = window.content == Content::Records && !known.is_tombstone;
-            let is_alone = whole_bytes.is_some();
-            let bytes = match whole_bytes {
+            let needs_value = window.content == Content::Records && !indexed.is_tombstone;
+            let is_solo_read = full_len.is_some();
+            let bytes = match full_len {
                 Some(bytes) => bytes,
-                None if needs_value => record_bytes_max(known.payload_bytes as usize),
-                None => record_bytes_max(known.payload_bytes as usize).min(KEY_BYTES_GUESS),
+                None if needs_value => record_bytes_max(indexed.payload_bytes as usize),
+                None => record_bytes_max(indexed.payload_bytes as usize).min(KEY_BYTES_GUESS),
             };
-            let part = Part { item, key_id, known, bytes, needs_value };
-            if let Some(staged) = self.log.staged(known.location) {
-                let segment = self.log.file(known.location.file).id;
+            let part = Part { item, key_id, indexed, bytes, needs_value };
+            if let Some(staged) = self.log.staged(indexed.location) {
+                let segment = self.log.file(indexed.location.file).id;
                 self.take(window, segment, &part, staged);
             } else if let Some(chunk) = &mut chunk {
-                if is_alone || !chunk.add(part) {
+                if is_solo_read || !chunk.add(part) {
                     break;
                 }
             } else {
                 chunk = Some(Chunk::new(part));
-                if is_alone {
+                if is_solo_read {
                     window.unread.pop();
                     break;
                 }
@@ -371,15 +372,15 @@ impl<D: Disk> FileStorage<D> {
     /// Stores the key or record that the scan needs in the window. Returns false if `bytes` do not
     /// contain it.
     fn take(&self, window: &mut ScanWindow, segment: SegmentId, part: &Part, bytes: &[u8]) -> bool {
-        let is_meant = |key: &&[u8]| self.key_id(self.token_key.token(key), key) == part.key_id;
+        let is_match = |key: &&[u8]| self.key_id(self.token_key.token(key), key) == part.key_id;
         if !part.needs_value {
-            let key = read_key(bytes).filter(is_meant);
+            let key = read_key(bytes).filter(is_match);
             return key.is_some_and(|key| {
-                window.put(part.item, &Mutation::new(key, None, part.known.version))
+                window.put(part.item, &Mutation::new(key, None, part.indexed.version))
             });
         }
         let record = read_record(segment, bytes).map(|record| record.mutation);
-        let record = record.filter(|it| it.version == part.known.version && is_meant(&it.key));
+        let record = record.filter(|it| it.version == part.indexed.version && is_match(&it.key));
         record.is_some_and(|it| window.put(part.item, &it))
     }
 
@@ -405,18 +406,17 @@ impl<D: Disk> FileStorage<D> {
             if found.is_some_and(|found| self.take(&mut window, segment, part, found)) {
                 continue;
             }
-            let whole_bytes = record_bytes_max(part.known.payload_bytes as usize);
-            let whole_bytes =
-                if part.needs_value { whole_bytes } else { whole_bytes.min(KEY_BYTES_MAX) };
+            let full_len = record_bytes_max(part.indexed.payload_bytes as usize);
+            let full_len = if part.needs_value { full_len } else { full_len.min(KEY_BYTES_MAX) };
             // Retry the record on its own: the error may be due to another record in the chunk, or
             // the key may be long.
-            if chunk.parts.len() > 1 || part.bytes < whole_bytes {
-                window.put_back(part, whole_bytes);
-            } else if let Some(error) = self.lost(part, result) {
+            if chunk.parts.len() > 1 || part.bytes < full_len {
+                window.requeue(part, full_len);
+            } else if let Some(error) = self.read_error(part, result) {
                 window.error.get_or_insert(error);
             }
         }
-        window.keep_within_bounds();
+        window.shrink_to_limit();
         self.scan_reads.windows.insert(at, window);
         let buffers = &mut self.scan_reads.buffers;
         buffers.extend(bytes.filter(|it| it.len() <= chunk::BYTES_MAX + BLOCK_BYTES));
@@ -425,13 +425,13 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Returns the error for an unreadable record, or `None` if the record is no longer needed.
-    fn lost(&mut self, part: &Part, result: &io::Result<()>) -> Option<ReadError> {
-        self.index.find(part.key_id).filter(|it| it.location == part.known.location)?;
+    fn read_error(&mut self, part: &Part, result: &io::Result<()>) -> Option<ReadError> {
+        self.index.find(part.key_id).filter(|it| it.location == part.indexed.location)?;
         if let Err(error) = result {
-            return Some(self.unreadable(part.known.location, error));
+            return Some(self.unreadable(part.indexed.location, error));
         }
-        let error = self.damaged(part.known.location);
-        self.repair_from_cache(part.key_id, &part.known);
+        let error = self.damaged(part.indexed.location);
+        self.repair_from_cache(part.key_id, &part.indexed);
         Some(error)
     }
 

@@ -43,7 +43,7 @@ pub(super) struct Unread {
     /// The record's location at the time it was selected.
     location: Location,
     /// Set for a record that is read on its own: a read length that is certain to suffice.
-    pub(super) whole_bytes: Option<usize>,
+    pub(super) full_len: Option<usize>,
 }
 
 /// A range of index positions, with the keys or records read for it.
@@ -65,7 +65,7 @@ pub(super) struct ScanWindow {
     /// Tickets that become ready once the entire window is read.
     pub(super) waiting: Vec<Ticket>,
     /// Number of tickets that are ready and not yet released.
-    pub(super) held_count: usize,
+    pub(super) pin_count: usize,
     pub(super) error: Option<ReadError>,
     pub(super) used_at: Instant,
 }
@@ -84,7 +84,7 @@ impl ScanWindow {
             unread: Vec::new(),
             reading_count: 0,
             waiting: Vec::new(),
-            held_count: 0,
+            pin_count: 0,
             error: None,
             used_at: Instant::ZERO,
         }
@@ -95,7 +95,7 @@ impl ScanWindow {
     }
 
     /// Returns true if more keys may be selected.
-    pub(super) fn wants_more(&self) -> bool {
+    pub(super) fn can_select_more(&self) -> bool {
         self.items.len() < self.count_max && self.bytes.len() < BYTES_MAX
     }
 
@@ -108,8 +108,8 @@ impl ScanWindow {
     }
 
     /// Returns true if the window is fully read and no ticket waits for it or holds it.
-    pub(super) fn is_kept(&self) -> bool {
-        self.is_read() && self.waiting.is_empty() && self.held_count == 0
+    pub(super) fn is_unreferenced(&self) -> bool {
+        self.is_read() && self.waiting.is_empty() && self.pin_count == 0
     }
 
     pub(super) fn spans(&self, position: u64) -> bool {
@@ -150,7 +150,7 @@ impl ScanWindow {
         assert!(self.items.last().is_none_or(|last| last.key_id < key_id));
         let item = u32::try_from(self.items.len()).expect("a window has fewer than 2^32 records");
         self.items.push(Item { key_id, bytes: None });
-        self.unread.push(Unread { item, location, whole_bytes: None });
+        self.unread.push(Unread { item, location, full_len: None });
     }
 
     /// Stores the contents of the most recently added record, which was already in memory and needs
@@ -182,13 +182,13 @@ impl ScanWindow {
     }
 
     /// Requeues a record to be read on its own.
-    pub(super) fn put_back(&mut self, part: &Part, whole_bytes: usize) {
-        let (item, location) = (part.item, part.known.location);
-        self.unread.push(Unread { item, location, whole_bytes: Some(whole_bytes) });
+    pub(super) fn requeue(&mut self, part: &Part, full_len: usize) {
+        let (item, location) = (part.item, part.indexed.location);
+        self.unread.push(Unread { item, location, full_len: Some(full_len) });
     }
 
     /// Halves a key window repeatedly until its keys fit the memory limit.
-    pub(super) fn keep_within_bounds(&mut self) {
+    pub(super) fn shrink_to_limit(&mut self) {
         while self.content == Content::Keys && self.bytes.len() > BYTES_MAX {
             let middle = self.items[self.items.len() / 2].key_id.position;
             let count = self.items.partition_point(|it| it.key_id.position < middle);
@@ -228,7 +228,7 @@ mod tests {
         let key = |item: u32| vec![item as u8; 64 << 10];
         for item in (0..64).rev() {
             window.put(item, &Mutation::new(&key(item), None, Version::ZERO));
-            window.keep_within_bounds();
+            window.shrink_to_limit();
             assert!(window.bytes.len() <= BYTES_MAX);
         }
         assert!(window.count() >= 16 && window.end.is_some(), "{} keys", window.count());

@@ -117,12 +117,12 @@ fn expiry_collection_keeps_its_budget() {
     let mut collected = 0;
     for _ in 0..20 {
         let cached = store.cache.stats().key_count;
-        let some = store.collect_expired(budget, later);
-        assert!(some <= budget / 8 + 256, "{some} of the index in one call");
+        let reclaimed = store.collect_expired(budget, later);
+        assert!(reclaimed <= budget / 8 + 256, "{reclaimed} of the index in one call");
         assert!(cached - store.cache.stats().key_count <= (budget / 8) as u64);
         // At this yield, the core sweeps again in its next iteration.
-        assert!(some >= budget / 16 || collected + some == 20_000);
-        collected += some;
+        assert!(reclaimed >= budget / 16 || collected + reclaimed == 20_000);
+        collected += reclaimed;
     }
     assert_eq!((collected, store.stats().key_count), (20_000, 0));
 }

@@ -65,7 +65,7 @@ struct Written {
 }
 
 impl Written {
-    fn forget(&mut self, file: FileId) {
+    fn clear_file(&mut self, file: FileId) {
         self.blocks.retain(|(other, _), _| *other != file);
     }
 
@@ -73,7 +73,7 @@ impl Written {
         if offset == 0 {
             assert_eq!(bytes, DATA_START as u64, "a header is alone");
             self.header_count += 1;
-            return self.forget(file);
+            return self.clear_file(file);
         }
         let is_contents = offset + bytes == u64::from(SEGMENT_BYTES);
         for block in (offset..offset + bytes).step_by(BLOCK_BYTES) {
@@ -97,7 +97,7 @@ impl Disk for Recorder {
     fn start(&mut self, op: Op) -> OpId {
         let mut written = self.written.borrow_mut();
         match &op {
-            Op::Create { file, .. } | Op::Delete { file } => written.forget(*file),
+            Op::Create { file, .. } | Op::Delete { file } => written.clear_file(*file),
             Op::Write { file, offset, buffer, .. } => {
                 written.add(*file, *offset, buffer.len() as u64);
             }
@@ -168,7 +168,7 @@ struct Steady {
     /// Position and time of accepted writes that are not durable.
     waiting: VecDeque<(LogPosition, Duration)>,
     rng: Rng,
-    taken_count: u64,
+    accepted_count: u64,
     refused_count: u64,
 }
 
@@ -183,7 +183,7 @@ impl Steady {
         disk.set_faults(faults);
         let rng = Rng::with_seed(seed);
         let (waiting, now) = (VecDeque::new(), Duration::ZERO);
-        Self { rig, now, waiting, rng, taken_count: 0, refused_count: 0 }
+        Self { rig, now, waiting, rng, accepted_count: 0, refused_count: 0 }
     }
 
     /// Returns the age of the oldest accepted write that is not durable.
@@ -203,7 +203,7 @@ impl Steady {
             }
             Err(error) => panic!("{error}"),
         }
-        self.taken_count += 1;
+        self.accepted_count += 1;
         true
     }
 
@@ -245,7 +245,7 @@ fn slow_disk_blocks_writes_past_the_interval() {
             }
             steady.turn();
         }
-        assert!(steady.taken_count > 1_000, "{} were taken", steady.taken_count);
+        assert!(steady.accepted_count > 1_000, "{} were taken", steady.accepted_count);
         assert!(steady.refused_count > 1_000, "{} had to wait", steady.refused_count);
     }
 }

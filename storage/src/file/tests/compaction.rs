@@ -75,22 +75,22 @@ fn light_load_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
         rig.set(&key(if number < 20_000 { number } else { number * 2 % 20_000 }), &[7; 1_000]);
         rig.turn();
     }
-    let moved = |rig: &Rig<SimulatedDisk>| rig.stats().compacted_bytes;
-    let before = moved(&rig);
-    let mut began = None;
+    let compacted = |rig: &Rig<SimulatedDisk>| rig.stats().compacted_bytes;
+    let before = compacted(&rig);
+    let mut started_at = None;
     loop {
         if has_readers {
             rig.store.get(contract::token_of(b"nothing"), b"nothing", rig.now);
         }
         rig.turn_after(Duration::from_micros(10));
-        if moved(&rig) > before {
+        if compacted(&rig) > before {
             if is_full {
                 // Simulate a failure to create a file.
                 rig.store.log.full_until = Some(Instant::from_nanos(u64::MAX));
             }
-            let nanos = rig.clock - *began.get_or_insert(rig.clock);
+            let nanos = rig.clock - *started_at.get_or_insert(rig.clock);
             if nanos > 20_000_000 {
-                return (moved(&rig) - before) as f64 / nanos as f64 * 1e9;
+                return (compacted(&rig) - before) as f64 / nanos as f64 * 1e9;
             }
         }
     }

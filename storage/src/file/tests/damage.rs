@@ -42,7 +42,7 @@ pub(super) fn written(seed: u64) -> (Rig<SimulatedDisk>, SimulatedDisk, Model) {
 }
 
 /// Creates a WAL of one unsealed segment with several commits.
-fn begun(seed: u64) -> (Rig<SimulatedDisk>, SimulatedDisk, Model) {
+fn unsealed_log(seed: u64) -> (Rig<SimulatedDisk>, SimulatedDisk, Model) {
     let (mut rig, disk) = Rig::new(seed);
     let mut model = Model::new();
     fill(&mut rig, &mut model, 0..30, 1);
@@ -68,7 +68,7 @@ fn segment_of(rig: &Rig<SimulatedDisk>, file: FileId) -> u32 {
 }
 
 /// Returns the damage found by an offline check of all values.
-fn checked(disk: &SimulatedDisk) -> Vec<Damage> {
+fn check_offline(disk: &SimulatedDisk) -> Vec<Damage> {
     let options = contract::options(Tombstones::Drop);
     let cut = gridkv_cluster::Timestamp(u64::MAX);
     let extent = recover::Extent { cut, is_offline: true };
@@ -108,7 +108,7 @@ fn damaged_value_fails_its_reads_and_no_others() {
     let (file, offset) = rig.location_of(&key(3));
     disk.crash();
     disk.flip_bit(file, offset + 500, 3);
-    let found = checked(&disk);
+    let found = check_offline(&disk);
     let [found] = &found[..] else { panic!("one place is damaged: {found:?}") };
     assert_eq!((&found.file, found.offset, found.what), (&name(file), offset, "records"));
     let mut rig = rig.reopen(disk);
@@ -126,7 +126,7 @@ fn damaged_value_fails_its_reads_and_no_others() {
 /// Corruption in the middle of an unsealed segment is reported, and the other records survive.
 #[test]
 fn damage_in_open_segment_spares_the_rest() {
-    let (rig, disk, mut model) = begun(3);
+    let (rig, disk, mut model) = unsealed_log(3);
     let (file, offset) = rig.location_of(&key(7));
     let segment = segment_of(&rig, file);
     disk.crash();
@@ -144,7 +144,7 @@ fn damage_in_open_segment_spares_the_rest() {
 
 #[test]
 fn damaged_header_of_durable_commit_costs_that_commit() {
-    let (rig, disk, mut model) = begun(4);
+    let (rig, disk, mut model) = unsealed_log(4);
     let (file, offset) = rig.location_of(&key(5));
     disk.crash();
     let commit_at = offset - COMMIT_HEADER_BYTES as u64;
@@ -206,7 +206,7 @@ fn one_damaged_header_is_reported_and_costs_nothing() {
             bytes: BLOCK_BYTES as u64,
             what: "one of the two headers of the segment",
         };
-        assert_eq!(checked(&disk), std::slice::from_ref(&damage));
+        assert_eq!(check_offline(&disk), std::slice::from_ref(&damage));
         let mut rig = rig.reopen(disk.clone());
         assert_eq!(rig.recovered.damages, [damage]);
         assert_eq!(rig.stats().lost_count, 0);
@@ -232,7 +232,7 @@ fn segment_without_headers_is_set_aside() {
     assert!((30..80).contains(&lost.len()));
     disk.crash();
     flip_headers(&disk, file);
-    let aside = disk.bytes(file);
+    let quarantined_bytes = disk.bytes(file);
     let mut rig = rig.reopen(disk.clone());
     let damage = Damage {
         file: name(file),
@@ -250,7 +250,7 @@ fn segment_without_headers_is_set_aside() {
         rig.settle(&disk);
         disk.crash();
         rig = rig.reopen(disk.clone());
-        assert_eq!(disk.bytes(file), aside, "it is not written to");
+        assert_eq!(disk.bytes(file), quarantined_bytes, "it is not written to");
         assert_eq!(rig.recovered.damages.len(), 1);
         rig.assert_holds(&model);
     }
@@ -272,7 +272,7 @@ fn torn_tail_is_truncated_without_damage_report() {
     assert_eq!(rig.recovered.torn_bytes, 3 * BLOCK_BYTES as u64);
     assert_eq!(rig.stats().damaged_count, 0);
     rig.assert_holds(&model);
-    assert_eq!(checked(&disk), []);
+    assert_eq!(check_offline(&disk), []);
 }
 
 /// Creates a WAL whose table of contents spans many chunks, for tests that tear its last commit.
@@ -327,7 +327,7 @@ fn write_after_a_torn_tail_survives_crashes() {
         assert_eq!((rig.recovered.damages.as_slice(), rig.recovered.torn_bytes), (&[][..], 0));
     }
     rig.assert_holds(&model);
-    assert_eq!(checked(&disk), []);
+    assert_eq!(check_offline(&disk), []);
 }
 
 /// If writes are not synced one by one, valid commits may follow a hole.
@@ -353,7 +353,7 @@ fn records_after_a_hole_stay_absent() {
     rig.assert_holds(&model);
 }
 
-fn refusal(disk: &SimulatedDisk) -> String {
+fn open_error(disk: &SimulatedDisk) -> String {
     let before = disk.snapshot_image();
     let Err(error) = Rig::try_open(disk.clone(), small()) else { panic!("it is refused") };
     assert_eq!(disk.snapshot_image(), before, "nothing was changed");
@@ -368,7 +368,7 @@ fn truncated_file_is_refused() {
     disk.truncate(file, u64::from(SEGMENT_BYTES) - 4_096);
     let expected =
         "has 61440 bytes instead of 65536: it was truncated, or belongs to another store";
-    assert_eq!(refusal(&disk), format!("{} {expected}", name(file)));
+    assert_eq!(open_error(&disk), format!("{} {expected}", name(file)));
 }
 
 #[test]
@@ -381,7 +381,7 @@ fn file_of_another_format_is_refused() {
         .for_each(|at| disk.corrupt(file, at + 16, &9_u32.to_le_bytes()));
     let expected =
         "has format 9, but this version reads formats 3 to 5: use the version that wrote it";
-    assert_eq!(refusal(&disk), format!("{} {expected}", name(file)));
+    assert_eq!(open_error(&disk), format!("{} {expected}", name(file)));
 }
 
 /// Recovery trusts the table of contents without reading the records, so the offline check must
@@ -393,7 +393,7 @@ fn check_finds_mismatched_contents() {
     let (other, _) = rig.location_of(&key(100));
     assert_ne!(file, other);
     disk.crash();
-    assert_eq!(checked(&disk), []);
+    assert_eq!(check_offline(&disk), []);
     let mut bytes = disk.bytes(file).unwrap();
     let segment = SegmentId(segment_of(&rig, file));
     let trailer = read_trailer(segment, &bytes).unwrap();
@@ -410,7 +410,7 @@ fn check_finds_mismatched_contents() {
         contents.close(segment, &trailer).iter().flat_map(|it| it.to_vec()).collect();
     bytes[at..].copy_from_slice(&written);
     disk.put(file, bytes);
-    let found = checked(&disk);
+    let found = check_offline(&disk);
     let [damage] = &found[..] else { panic!("one segment is damaged: {found:?}") };
     assert_eq!(damage.file, name(file));
     assert_eq!(damage.what, "the table of contents, which does not match the segment's records");
@@ -422,13 +422,13 @@ fn file_with_live_damage_is_never_reused() {
     let (file, offset) = rig.location_of(&key(0));
     disk.crash();
     disk.flip_bit(file, offset + 500, 3);
-    let kept = disk.bytes(file);
+    let original_bytes = disk.bytes(file);
     let mut rig = rig.reopen(disk.clone());
     model.remove(&key(0));
     for round in 2..6 {
         fill(&mut rig, &mut model, 1..200, round);
         (0..500).for_each(|_| rig.turn_after(Duration::from_millis(10)));
-        assert_eq!(disk.bytes(file), kept, "round {round}");
+        assert_eq!(disk.bytes(file), original_bytes, "round {round}");
         assert!(rig.read(&key(0)).is_err(), "its value is nowhere else");
         disk.crash();
         rig = rig.reopen(disk.clone());
@@ -442,13 +442,13 @@ fn segment_with_damaged_contents_is_never_used_again() {
     let (file, _) = rig.location_of(&key(0));
     disk.crash();
     disk.flip_bit(file, u64::from(SEGMENT_BYTES) - 10, 0);
-    let kept = disk.bytes(file);
+    let original_bytes = disk.bytes(file);
     let mut rig = rig.reopen(disk.clone());
     for round in 2..6 {
         assert_eq!(rig.recovered.damages.len(), 1);
         fill(&mut rig, &mut model, 0..200, round);
         rig.settle(&disk);
-        assert_eq!(disk.bytes(file), kept, "round {round}");
+        assert_eq!(disk.bytes(file), original_bytes, "round {round}");
         disk.crash();
         rig = rig.reopen(disk.clone());
         rig.assert_holds(&model);

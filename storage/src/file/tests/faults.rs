@@ -12,13 +12,13 @@ const TICKS: usize = 2_000;
 const TRIES_MAX: usize = 20_000;
 
 /// Returns the counts of all operations that modify a disk.
-fn changes(disk: &SimulatedDisk) -> [u64; 5] {
+fn write_counts(disk: &SimulatedDisk) -> [u64; 5] {
     let it = disk.counts();
     let writes = [it.write_count, it.durable_write_count, it.sync_count];
     [writes[0], writes[1], writes[2], it.create_count, it.delete_count]
 }
 
-fn after_a_failure(durability: Durability, faults: Faults) {
+fn check_after_failure(durability: Durability, faults: Faults) {
     let disk = SimulatedDisk::new(1, Faults::NONE);
     let mut rig = Rig::open(disk.clone(), Setup { durability, ..small() });
     let mut model = BTreeMap::new();
@@ -37,7 +37,7 @@ fn after_a_failure(durability: Durability, faults: Faults) {
     assert!(rig.store.has_failed());
     assert!(rig.store.durable() < rig.store.appended());
     assert_eq!(rig.stats().failed_count, 1);
-    let before = changes(&disk);
+    let before = write_counts(&disk);
 
     disk.set_faults(Faults::NONE);
     assert!(matches!(rig.write(b"later", Some(b"x"), None), Err(Error::LogFailed)));
@@ -47,7 +47,7 @@ fn after_a_failure(durability: Durability, faults: Faults) {
     rig.store.request_commit();
     (0..TICKS).for_each(|_| rig.turn_after(Duration::from_millis(10)));
     rig.store.close();
-    assert_eq!(changes(&disk), before, "nothing is written after a failure");
+    assert_eq!(write_counts(&disk), before, "nothing is written after a failure");
     assert!(rig.store.durable() < rig.store.appended());
 
     disk.crash();
@@ -63,16 +63,16 @@ fn after_a_failure(durability: Durability, faults: Faults) {
 /// After a failed durable write, nothing more is written and all data stays readable.
 #[test]
 fn failed_write_makes_the_store_read_only() {
-    after_a_failure(Durability::Commit, Faults { sync_failure: 1.0, ..Faults::NONE });
-    after_a_failure(Durability::Commit, Faults { write_failure: 1.0, ..Faults::NONE });
+    check_after_failure(Durability::Commit, Faults { sync_failure: 1.0, ..Faults::NONE });
+    check_after_failure(Durability::Commit, Faults { write_failure: 1.0, ..Faults::NONE });
 }
 
 /// After a failed sync, nothing more is written and all data stays readable.
 #[test]
 fn failed_sync_makes_the_store_read_only() {
     let durability = Durability::Interval(Duration::from_millis(5));
-    after_a_failure(durability, Faults { sync_failure: 1.0, ..Faults::NONE });
-    after_a_failure(Durability::None, Faults { sync_failure: 1.0, ..Faults::NONE });
+    check_after_failure(durability, Faults { sync_failure: 1.0, ..Faults::NONE });
+    check_after_failure(Durability::None, Faults { sync_failure: 1.0, ..Faults::NONE });
 }
 
 /// Writes new keys until the disk is full, and returns their number.
@@ -178,7 +178,7 @@ fn previously_full_log_becomes_idle() {
             (0..2_000).for_each(|_| rig.turn());
             rig.turn_after(Duration::from_secs(1));
             (0..2_000).for_each(|_| rig.turn());
-            assert!(!rig.is_at_work(&disk), "after {number} of {count}: {:?}", rig.stats());
+            assert!(!rig.is_active(&disk), "after {number} of {count}: {:?}", rig.stats());
         }
     }
     assert!(full_count > 0, "it was full");
@@ -263,8 +263,8 @@ fn deletions_free_a_full_disk_across_crashes() {
         rig.commit();
         rig.settle(&disk);
         rig.assert_holds(&model);
-        let again = fill_up_with(&mut rig, &mut model, value_len);
-        assert!(again * 4 > count, "seed {seed}: {again} keys, and {count} at first");
+        let refill_count = fill_up_with(&mut rig, &mut model, value_len);
+        assert!(refill_count * 4 > count, "seed {seed}: {refill_count} keys, and {count} at first");
     }
     // This happens in eight of 1,500 seeds.
     assert!(stuck_count < 4, "{stuck_count} times");

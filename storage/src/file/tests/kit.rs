@@ -144,8 +144,8 @@ impl<D: Disk> Rig<D> {
 
     /// Returns the file and offset of a key's record.
     pub(super) fn location_of(&self, key: &[u8]) -> (FileId, u64) {
-        let known = self.store.index.find(self.store.key_id(contract::token_of(key), key));
-        let location = known.expect("a test asks for a key that is there").location;
+        let indexed = self.store.index.find(self.store.key_id(contract::token_of(key), key));
+        let location = indexed.expect("a test asks for a key that is there").location;
         (location.file, u64::from(location.offset))
     }
 
@@ -191,7 +191,7 @@ impl<D: Disk> Rig<D> {
 
 impl Rig<SimulatedDisk> {
     /// Returns true if an operation is in flight or work is due now.
-    pub(super) fn is_at_work(&self, disk: &SimulatedDisk) -> bool {
+    pub(super) fn is_active(&self, disk: &SimulatedDisk) -> bool {
         let now = Instant::from_nanos(self.clock);
         disk.in_flight_count() > 0 || self.store.turn_due_at().is_some_and(|due| due <= now)
     }

@@ -13,7 +13,7 @@ use crate::file::log::File;
 
 /// File metadata tracked by the test.
 #[derive(Debug, Default)]
-struct Names {
+struct Links {
     /// Files that are also hard-linked elsewhere.
     shared: BTreeSet<FileId>,
     /// Files that are being deleted, or whose header is being written.
@@ -22,37 +22,37 @@ struct Names {
 }
 
 /// A disk that simulates hard links and checks that linked files are not written.
-struct Linked {
+struct LinkedDisk {
     disk: SimulatedDisk,
-    names: Rc<RefCell<Names>>,
+    links: Rc<RefCell<Links>>,
 }
 
-impl Disk for Linked {
+impl Disk for LinkedDisk {
     fn start(&mut self, op: Op) -> OpId {
         let file = op.file();
-        let mut names = self.names.borrow_mut();
-        let is_shared = names.shared.contains(&file);
-        let leaves = match &op {
+        let mut links = self.links.borrow_mut();
+        let is_shared = links.shared.contains(&file);
+        let is_release = match &op {
             Op::Create { .. } | Op::Write { .. } if is_shared => {
                 panic!("file {} has a second name and is written to", file.0)
             }
             Op::Delete { .. } => {
-                names.deleted_shared_count += u64::from(names.shared.remove(&file));
+                links.deleted_shared_count += u64::from(links.shared.remove(&file));
                 true
             }
             Op::Write { offset, .. } => *offset == 0,
             Op::Create { .. } | Op::Sync { .. } | Op::Read { .. } => false,
         };
         let id = self.disk.start(op);
-        if leaves {
-            names.leaving.insert(id, file);
+        if is_release {
+            links.leaving.insert(id, file);
         }
         id
     }
 
     fn poll(&mut self) -> Option<Completion> {
         let completion = self.disk.poll()?;
-        self.names.borrow_mut().leaving.remove(&completion.id);
+        self.links.borrow_mut().leaving.remove(&completion.id);
         Some(completion)
     }
 
@@ -69,25 +69,25 @@ impl Disk for Linked {
     }
 
     fn is_shared(&self, file: FileId) -> bool {
-        self.names.borrow().shared.contains(&file)
+        self.links.borrow().shared.contains(&file)
     }
 }
 
 /// A store that keeps overwriting its keys so that files are freed and deleted, with event
 /// counters.
 struct Churn {
-    rig: Rig<Linked>,
-    names: Rc<RefCell<Names>>,
+    rig: Rig<LinkedDisk>,
+    links: Rc<RefCell<Links>>,
     rng: Rng,
-    leaving_count: u64,
+    releasing_count: u64,
 }
 
 impl Churn {
     fn new(seed: u64) -> Self {
         let disk = SimulatedDisk::new(seed, Faults { slow_operation: 0.05, ..Faults::NONE });
-        let names = Rc::new(RefCell::new(Names::default()));
-        let rig = Rig::open(Linked { disk, names: Rc::clone(&names) }, small());
-        Self { rig, names, rng: Rng::with_seed(seed), leaving_count: 0 }
+        let links = Rc::new(RefCell::new(Links::default()));
+        let rig = Rig::open(LinkedDisk { disk, links: Rc::clone(&links) }, small());
+        Self { rig, links, rng: Rng::with_seed(seed), releasing_count: 0 }
     }
 
     /// Overwrites a key, and checks the files.
@@ -99,24 +99,24 @@ impl Churn {
             self.rig.turn_after(Duration::from_secs(5));
         }
         let listed = self.rig.store.record_files().unwrap();
-        for file in self.names.borrow().leaving.values() {
+        for file in self.links.borrow().leaving.values() {
             assert!(!listed.contains(&file.name()), "file {} is listed and leaves", file.0);
-            let is_leaving = self.rig.store.log.file(*file).state == State::Releasing;
-            self.leaving_count += u64::from(is_leaving);
+            let is_releasing = self.rig.store.log.file(*file).state == State::Releasing;
+            self.releasing_count += u64::from(is_releasing);
         }
     }
 
     fn files_in(&self, states: &[State]) -> Vec<FileId> {
         let files = (0..).map(FileId).zip(&self.rig.store.log.files);
-        let is_wanted = |file: &Option<File>| file.is_some_and(|it| states.contains(&it.state));
-        files.filter(|(_, file)| is_wanted(file)).map(|(number, _)| number).collect()
+        let matches_state = |file: &Option<File>| file.is_some_and(|it| states.contains(&it.state));
+        files.filter(|(_, file)| matches_state(file)).map(|(number, _)| number).collect()
     }
 
     /// Hard-links a file that is in one of these states.
     fn share_one(&mut self, states: &[State]) -> Option<FileId> {
         let file = self.files_in(states).first().copied()?;
-        let is_quiet = !self.names.borrow().leaving.values().any(|it| *it == file);
-        (is_quiet && self.names.borrow_mut().shared.insert(file)).then_some(file)
+        let is_quiet = !self.links.borrow().leaving.values().any(|it| *it == file);
+        (is_quiet && self.links.borrow_mut().shared.insert(file)).then_some(file)
     }
 }
 
@@ -127,7 +127,7 @@ fn free_or_deleted_file_is_not_listed() {
         for _ in 0..4_000 {
             churn.step();
         }
-        assert!(churn.leaving_count > 100, "{} seen leaving", churn.leaving_count);
+        assert!(churn.releasing_count > 100, "{} seen leaving", churn.releasing_count);
     }
 }
 
@@ -143,9 +143,9 @@ fn linked_free_file_is_deleted_not_reused() {
                 shared_count += u64::from(churn.share_one(states).is_some());
             }
         }
-        let names = churn.names.borrow();
-        assert!(names.deleted_shared_count > 20, "{} were deleted", names.deleted_shared_count);
-        assert_eq!(names.deleted_shared_count + names.shared.len() as u64, shared_count);
+        let links = churn.links.borrow();
+        assert!(links.deleted_shared_count > 20, "{} were deleted", links.deleted_shared_count);
+        assert_eq!(links.deleted_shared_count + links.shared.len() as u64, shared_count);
     }
 }
 
@@ -160,9 +160,9 @@ fn linked_file_waits_for_floor_and_promise() {
     {
         let log = &mut churn.rig.store.log;
         (log.floor, log.promised) = (floor, promised);
-        churn.names.borrow_mut().shared.clear();
+        churn.links.borrow_mut().shared.clear();
         assert!(log.may_free(file));
-        churn.names.borrow_mut().shared.insert(file);
+        churn.links.borrow_mut().shared.insert(file);
         assert_eq!(log.may_free(file), (floor, promised) == (initial, initial));
     }
 }

@@ -147,9 +147,9 @@ fn scan_of_long_keys_uses_bounded_memory() {
     }
     rig.store.close();
     let mut rig = rig.reopen(disk);
-    let (mut scanners, mut most) = ([Scanner::new(false)], 0);
-    run(&mut rig, &mut scanners, |rig| most = most.max(rig.store.scan_reads.bytes()));
-    assert!(most < 24 << 20, "{most} bytes");
+    let (mut scanners, mut bytes_max) = ([Scanner::new(false)], 0);
+    run(&mut rig, &mut scanners, |rig| bytes_max = bytes_max.max(rig.store.scan_reads.bytes()));
+    assert!(bytes_max < 24 << 20, "{bytes_max} bytes");
     let [scanner] = scanners;
     scanner.assert_found(&(0..300).map(key).collect::<Vec<_>>());
 }

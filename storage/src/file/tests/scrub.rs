@@ -9,11 +9,11 @@ use crate::file::format::DATA_START;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// Creates a WAL of five segments, reopens it with scrubbing enabled, and then applies `harm`.
+/// Creates a WAL of five segments, reopens it with scrubbing enabled, and then applies `corrupt`.
 fn scrubbing(
     seed: u64,
     cache_bytes_max: u64,
-    harm: impl Fn(&SimulatedDisk, FileId, u64),
+    corrupt: impl Fn(&SimulatedDisk, FileId, u64),
 ) -> (Rig<SimulatedDisk>, SimulatedDisk, Model) {
     let (mut rig, disk, model) = written(seed);
     disk.crash();
@@ -24,7 +24,7 @@ fn scrubbing(
         rig.assert_holds(&model);
     }
     let (file, offset) = rig.location_of(&key(3));
-    harm(&disk, file, offset);
+    corrupt(&disk, file, offset);
     (rig, disk, model)
 }
 

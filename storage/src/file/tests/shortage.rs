@@ -133,36 +133,36 @@ fn write_waits_for_space_of_another_log() {
         let rig = Rig::open(disk.clone(), Setup { space: space.clone(), ..small() });
         (rig, disk)
     };
-    let ((mut giver, _), (mut taker, disk)) = (open(1), open(2));
-    (0..2_000).for_each(|number| giver.set(&key(number), &[1; 300]));
-    giver.commit();
-    giver.store.clear(contract::version(5_000)).unwrap();
-    giver.commit();
-    (0..50).for_each(|_| giver.turn());
+    let ((mut releasing, _), (mut waiting, disk)) = (open(1), open(2));
+    (0..2_000).for_each(|number| releasing.set(&key(number), &[1; 300]));
+    releasing.commit();
+    releasing.store.clear(contract::version(5_000)).unwrap();
+    releasing.commit();
+    (0..50).for_each(|_| releasing.turn());
     disk.set_faults(Faults { capacity_bytes: Some(0), ..Faults::NONE });
     let mut number = 0;
     let ticket = loop {
-        taker.turn();
+        waiting.turn();
         number += 1;
-        match taker.write(&key(number), Some(&[2; 300]), None) {
+        match waiting.write(&key(number), Some(&[2; 300]), None) {
             Ok(_) => {}
             Err(Error::Busy(ticket)) => break ticket,
             Err(error) => panic!("{error}, after {number} writes"),
         }
     };
-    (0..50).for_each(|_| taker.turn_after(Duration::from_millis(10)));
-    assert_eq!(taker.stats().full_count, 0);
+    (0..50).for_each(|_| waiting.turn_after(Duration::from_millis(10)));
+    assert_eq!(waiting.stats().full_count, 0);
     // The other WAL now releases its space quickly, and keeps little.
-    (0..200).for_each(|_| giver.turn_after(Duration::from_millis(10)));
-    assert!(giver.stats().segment_count <= 3, "{:?}", giver.stats());
+    (0..200).for_each(|_| releasing.turn_after(Duration::from_millis(10)));
+    assert!(releasing.stats().segment_count <= 3, "{:?}", releasing.stats());
     disk.set_faults(Faults::NONE);
-    taker.wait_for(ticket).unwrap();
-    taker.set(b"new", b"v");
+    waiting.wait_for(ticket).unwrap();
+    waiting.set(b"new", b"v");
     disk.set_faults(Faults { capacity_bytes: Some(0), ..Faults::NONE });
     let refused = loop {
-        taker.turn_after(Duration::from_millis(10));
+        waiting.turn_after(Duration::from_millis(10));
         number += 1;
-        match taker.write(&key(number), Some(&[2; 300]), None) {
+        match waiting.write(&key(number), Some(&[2; 300]), None) {
             Ok(_) | Err(Error::Busy(_)) => {}
             Err(error) => break error,
         }

@@ -45,8 +45,8 @@ fn expired_values_leave_the_disk() {
         assert!(disk_bytes <= bound, "{disk_bytes} bytes, reopened: {is_reopened}");
         assert_eq!(rig.store.stats().tombstone_count, KEY_COUNT);
         for (key, version) in (0..KEY_COUNT).map(u64::to_be_bytes).zip(&versions) {
-            let known = rig.store.accepted(contract::token_of(&key), &key);
-            assert_eq!(known, Accepted::Ended(*version, expires_at));
+            let state = rig.store.accepted(contract::token_of(&key), &key);
+            assert_eq!(state, Accepted::Ended(*version, expires_at));
         }
         disk.crash();
         rig = rig.reopen(disk.clone());
@@ -152,8 +152,9 @@ fn expired_record_keeps_covering_older_ones() {
         disk.crash();
         rig = rig.reopen(disk.clone());
     }
-    let is_left = rig.store.log.files.iter().flatten().any(|it| it.id == id && it.has_records());
-    assert!(!is_left, "its file is gone, and what it said is kept elsewhere");
+    let still_exists =
+        rig.store.log.files.iter().flatten().any(|it| it.id == id && it.has_records());
+    assert!(!still_exists, "its file is gone, and what it said is kept elsewhere");
     assert_eq!(rig.store.peek(token, b"ended", rig.now), Lookup::Absent);
 }
 

@@ -57,8 +57,8 @@ pub(super) struct Lfu {
 impl Lfu {
     /// Returns the state for a new memory limit. The counts are preserved if the sketch keeps its
     /// size.
-    pub(super) fn resized(before: Option<Self>, memory_bytes_max: Option<u64>) -> Self {
-        before.filter(|lfu| lfu.sketch.fits(memory_bytes_max)).unwrap_or_else(|| Self {
+    pub(super) fn resized(previous: Option<Self>, memory_bytes_max: Option<u64>) -> Self {
+        previous.filter(|lfu| lfu.sketch.fits(memory_bytes_max)).unwrap_or_else(|| Self {
             sketch: Sketch::new(memory_bytes_max),
             steps: [Timestamp::ZERO; WINDOW_STEP_COUNT + 1],
             latest: Timestamp::ZERO,
@@ -91,7 +91,7 @@ struct Waiter {
     ticket: Ticket,
     needed_bytes: u64,
     /// The sorted tokens of the keys being written, which must not be evicted.
-    kept: Vec<Token>,
+    protected: Vec<Token>,
     requested_at: WallTime,
 }
 
@@ -108,19 +108,15 @@ impl MemoryStorage {
         &mut self,
         token: Token,
         mutation: &Mutation<'_>,
-        place: Option<SlotRef>,
+        slot: Option<SlotRef>,
         now: WallTime,
     ) -> Result<Option<SlotRef>, Error> {
         if self.memory_bytes_max.is_none() {
-            return Ok(place);
+            return Ok(slot);
         }
-        let needed_bytes = self.needed_bytes(token, mutation, place);
+        let needed_bytes = self.needed_bytes(token, mutation, slot);
         let has_evicted = self.free(needed_bytes, self.limit(), &[token], now)?;
-        Ok(if has_evicted {
-            place.and_then(|_| self.table.find(token, mutation.key))
-        } else {
-            place
-        })
+        Ok(if has_evicted { slot.and_then(|_| self.table.find(token, mutation.key)) } else { slot })
     }
 
     /// Like [`Self::reserve_memory`], for a batch of mutations. None of the batch's keys is
@@ -136,20 +132,20 @@ impl MemoryStorage {
         let (mut added, mut freed) = (0_u64, 0);
         for (token, mutation) in mutations {
             match self.table.find(*token, mutation.key) {
-                place if mutation.value.is_some() => {
-                    added += self.needed_bytes(*token, mutation, place);
+                slot if mutation.value.is_some() => {
+                    added += self.needed_bytes(*token, mutation, slot);
                 }
                 // A deletion may leave a tombstone.
-                Some(place) => {
-                    freed += self.table.bytes_at(place).saturating_sub(Table::item_bytes(mutation));
+                Some(slot) => {
+                    freed += self.table.bytes_at(slot).saturating_sub(Table::item_bytes(mutation));
                 }
                 None => {}
             }
         }
-        let mut kept: Vec<Token> = mutations.iter().map(|(token, _)| *token).collect();
-        kept.sort_unstable();
-        let made = self.free(added.saturating_sub(freed), self.limit(), &kept, now);
-        made.map(drop).map_err(|refusal| self.wait_for_space(refusal, &kept, now))
+        let mut protected: Vec<Token> = mutations.iter().map(|(token, _)| *token).collect();
+        protected.sort_unstable();
+        let result = self.free(added.saturating_sub(freed), self.limit(), &protected, now);
+        result.map(drop).map_err(|error| self.wait_for_space(error, &protected, now))
     }
 
     /// Checks that a tombstone for an unknown key fits into the reserve. Unlike other deletions, it
@@ -177,7 +173,7 @@ impl MemoryStorage {
         &mut self,
         needed_bytes: u64,
         limit: u64,
-        kept: &[Token],
+        protected: &[Token],
         now: WallTime,
     ) -> Result<bool, Error> {
         let fits =
@@ -185,11 +181,11 @@ impl MemoryStorage {
         if fits(self, limit) {
             return Ok(false);
         }
-        let (mut count, count_max) = (0, EVICTIONS_PER_CALL.max(kept.len()));
+        let (mut count, count_max) = (0, EVICTIONS_PER_CALL.max(protected.len()));
         // Do not evict while cleared tables hold memory, because freeing that memory loses no
         // records.
-        if self.teardowns.is_empty() && self.can_free(needed_bytes, kept) {
-            while count < count_max && !fits(self, limit) && self.evict(kept, now) {
+        if self.teardowns.is_empty() && self.can_free(needed_bytes, protected) {
+            while count < count_max && !fits(self, limit) && self.evict(protected, now) {
                 count += 1;
             }
         }
@@ -200,21 +196,21 @@ impl MemoryStorage {
         Err(Error::OutOfMemory { used_bytes: self.memory_bytes(), max_bytes, needed_bytes })
     }
 
-    /// Returns true if anything can still be freed, and `needed_bytes` would fit if only the `kept`
+    /// Returns true if anything can still be freed, and `needed_bytes` would fit if only the `protected`
     /// records remained.
-    fn can_free(&self, needed_bytes: u64, kept: &[Token]) -> bool {
-        let (mut kept_bytes, mut spared_count) = (0, 0);
-        for place in kept.iter().filter_map(|token| self.table.find_token(*token)) {
-            kept_bytes += self.table.bytes_at(place);
-            spared_count += u64::from(self.is_candidate(self.table.item(place)));
+    fn can_free(&self, needed_bytes: u64, protected: &[Token]) -> bool {
+        let (mut protected_bytes, mut spared_count) = (0, 0);
+        for slot in protected.iter().filter_map(|token| self.table.find_token(*token)) {
+            protected_bytes += self.table.bytes_at(slot);
+            spared_count += u64::from(self.is_candidate(self.table.item(slot)));
         }
         let sketch_bytes = self.lfu.as_ref().map_or(0, |lfu| lfu.sketch.bytes());
-        let least = needed_bytes + sketch_bytes + kept_bytes;
+        let lowest = needed_bytes + sketch_bytes + protected_bytes;
         let totals = self.table.totals();
         let count =
             if is_volatile(self.eviction) { totals.volatile_key_count } else { totals.key_count };
         self.eviction != Eviction::Refuse
-            && self.memory_bytes_max.is_none_or(|max_bytes| least < max_bytes)
+            && self.memory_bytes_max.is_none_or(|max_bytes| lowest < max_bytes)
             && (count > spared_count || !self.teardowns.is_empty())
     }
 
@@ -223,20 +219,20 @@ impl MemoryStorage {
     #[cold]
     pub(super) fn wait_for_space(
         &mut self,
-        refusal: Error,
-        kept: &[Token],
+        error: Error,
+        protected: &[Token],
         now: WallTime,
     ) -> Error {
-        let Error::OutOfMemory { needed_bytes, .. } = refusal else { return refusal };
-        if !self.can_free(needed_bytes, kept) {
-            return refusal;
+        let Error::OutOfMemory { needed_bytes, .. } = error else { return error };
+        if !self.can_free(needed_bytes, protected) {
+            return error;
         }
         self.waiters.ticket_count += 1;
         let ticket = Ticket(self.waiters.ticket_count);
         self.waiters.queue.push_back(Waiter {
             ticket,
             needed_bytes,
-            kept: kept.to_vec(),
+            protected: protected.to_vec(),
             requested_at: now,
         });
         Error::Busy(ticket)
@@ -245,10 +241,10 @@ impl MemoryStorage {
     /// Evicts a batch of records for the write that has waited longest.
     pub(super) fn evict_for_waiter(&mut self) {
         let Some(waiter) = self.waiters.queue.pop_front() else { return };
-        let Waiter { ticket, needed_bytes, ref kept, requested_at } = waiter;
+        let Waiter { ticket, needed_bytes, ref protected, requested_at } = waiter;
         let limit = self.memory_bytes_max.unwrap_or(u64::MAX);
-        if self.free(needed_bytes, limit, kept, requested_at).is_ok()
-            || !self.can_free(needed_bytes, kept)
+        if self.free(needed_bytes, limit, protected, requested_at).is_ok()
+            || !self.can_free(needed_bytes, protected)
         {
             self.waiters.ready.push_back(ticket);
         } else {
@@ -257,29 +253,29 @@ impl MemoryStorage {
     }
 
     /// Returns the bytes that the mutation adds to memory use; 0 if it does not enlarge the record.
-    fn needed_bytes(&self, token: Token, mutation: &Mutation<'_>, place: Option<SlotRef>) -> u64 {
+    fn needed_bytes(&self, token: Token, mutation: &Mutation<'_>, slot: Option<SlotRef>) -> u64 {
         let new_bytes = Table::item_bytes(mutation);
-        match place {
-            Some(place) => new_bytes.saturating_sub(self.table.bytes_at(place)),
+        match slot {
+            Some(slot) => new_bytes.saturating_sub(self.table.bytes_at(slot)),
             None => new_bytes + self.table.growth_bytes_max(token),
         }
     }
 
-    /// Evicts one record whose token is not in the sorted list `kept`. Returns false if it finds
+    /// Evicts one record whose token is not in the sorted list `protected`. Returns false if it finds
     /// none.
-    pub(super) fn evict(&mut self, kept: &[Token], now: WallTime) -> bool {
-        let Some(place) = self.sample_victim(kept, now) else { return false };
+    pub(super) fn evict(&mut self, protected: &[Token], now: WallTime) -> bool {
+        let Some(slot) = self.sample_victim(protected, now) else { return false };
         if let Some(lfu) = &mut self.lfu {
             lfu.sketch.set_key_count(self.table.totals().key_count);
         }
-        let item = self.table.item(place);
+        let item = self.table.item(slot);
         let cause =
             if is_expired(item, now) { RemovalCause::Expired } else { RemovalCause::Evicted };
         if self.tombstones == Tombstones::Drop {
             self.floor = self.floor.max(item.version());
         }
-        self.note_removal(place, cause);
-        self.table.remove(place);
+        self.record_removal(slot, cause);
+        self.table.remove(slot);
         true
     }
 
@@ -288,13 +284,13 @@ impl MemoryStorage {
     }
 
     /// Ranks a record according to the policy. The lowest rank is evicted first.
-    fn rank(&self, token: Token, place: SlotRef, now: WallTime) -> (u64, u64) {
-        let item = self.table.item(place);
+    fn rank(&self, token: Token, slot: SlotRef, now: WallTime) -> (u64, u64) {
+        let item = self.table.item(slot);
         let written = item.version().timestamp;
         match (&self.lfu, self.eviction) {
             (Some(lfu), _) => ((written > lfu.steps[0]).into(), lfu.sketch.frequency(token).into()),
             (None, Eviction::Lru | Eviction::VolatileLru) => {
-                ((STAMP_AGE_MAX - stamp_age(Table::stamp(place), now)).into(), written.0)
+                ((STAMP_AGE_MAX - stamp_age(Table::stamp(slot), now)).into(), written.0)
             }
             (None, Eviction::VolatileTtl) => (item.key_expiry().map_or(0, WallTime::as_millis), 0),
             (None, _) => (0, 0),
@@ -302,34 +298,36 @@ impl MemoryStorage {
     }
 
     /// Samples a few random records and returns the lowest ranked, or the first expired one.
-    fn sample_victim(&mut self, kept: &[Token], now: WallTime) -> Option<SlotRef> {
-        let mut least: Option<((u64, u64), SlotRef)> = None;
+    fn sample_victim(&mut self, protected: &[Token], now: WallTime) -> Option<SlotRef> {
+        let mut lowest: Option<((u64, u64), SlotRef)> = None;
         let mut sampled = 0;
         for _ in 0..SAMPLE_BUCKETS_MAX {
-            for place in self.table.draw_neighbours(&mut self.rng) {
-                let item = self.table.item(place);
+            for slot in self.table.draw_neighbours(&mut self.rng) {
+                let item = self.table.item(slot);
                 let token = self.is_candidate(item).then(|| self.table.token_of(item));
-                let Some(token) = token.filter(|token| kept.binary_search(token).is_err()) else {
+                let Some(token) = token.filter(|token| protected.binary_search(token).is_err())
+                else {
                     continue;
                 };
                 if is_expired(item, now) {
-                    return Some(place);
+                    return Some(slot);
                 }
-                let rank = self.rank(token, place, now);
-                if least.is_none_or(|(smallest, _)| rank < smallest) {
-                    least = Some((rank, place));
+                let rank = self.rank(token, slot, now);
+                if lowest.is_none_or(|(smallest, _)| rank < smallest) {
+                    lowest = Some((rank, slot));
                 }
                 sampled += 1;
                 // No record can rank below zero, so stop early.
                 if sampled == SAMPLE_LEN || rank == (0, 0) {
-                    return least.map(|(_, place)| place);
+                    return lowest.map(|(_, slot)| slot);
                 }
             }
         }
-        least.map(|(_, place)| place).or_else(|| {
+        lowest.map(|(_, slot)| slot).or_else(|| {
             let (segment, bucket) = (self.rng.u64(..), self.rng.usize(..));
-            self.table.first_place(segment, bucket, SEARCH_SLOTS, |item| {
-                self.is_candidate(item) && kept.binary_search(&self.table.token_of(item)).is_err()
+            self.table.find_first(segment, bucket, SEARCH_SLOTS, |item| {
+                self.is_candidate(item)
+                    && protected.binary_search(&self.table.token_of(item)).is_err()
             })
         })
     }

@@ -63,9 +63,9 @@ impl Cache {
     }
 
     fn percent_left(&self, numbers: Range<u64>) -> usize {
-        let is_there =
+        let is_present =
             |key: &[u8; 8]| self.store.peek(token_of(key), key, self.now) != Lookup::Absent;
-        numbers.clone().map(u64::to_le_bytes).filter(is_there).count() * 100 / numbers.count()
+        numbers.clone().map(u64::to_le_bytes).filter(is_present).count() * 100 / numbers.count()
     }
 }
 
@@ -78,12 +78,12 @@ fn new_keys_outlive_later_writes() {
         cache.fill(0..140_000, 62);
         assert!((0..140_000).filter(|number| cache.read(*number)).count() < 140_000);
         cache.fill(200_000..202_000, 62);
-        for (later, least) in
+        for (later, percent_min) in
             [(0..500, 92), (500..2_000, 90), (2_000..5_000, 80), (5_000..20_000, 51)]
         {
             cache.fill(300_000 + later.start..300_000 + later.end, 62);
             let left = cache.percent_left(200_000..202_000);
-            assert!(left >= least, "{eviction:?}: {left} % after {} writes", later.end);
+            assert!(left >= percent_min, "{eviction:?}: {left} % after {} writes", later.end);
         }
     }
 }

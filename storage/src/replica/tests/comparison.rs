@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use gridkv_cluster::Timestamp;
 use gridkv_cluster::anti_entropy::{Digest, Stretch};
 use gridkv_cluster::topology::Change;
-use gridkv_cluster::wire::comparison::{ComparisonReply, ComparisonRequest, Own};
+use gridkv_cluster::wire::comparison::{ComparisonReply, ComparisonRequest, Summary};
 
 use super::*;
 
@@ -17,15 +17,15 @@ fn written() -> Vec<(Token, Version)> {
     written
 }
 
-fn ask(world: &mut World, question: &ComparisonRequest) -> AlignedVec {
-    let asked = question.encode();
-    let Mutation { key, value, .. } = mutation::access(&asked).expect("it was just encoded");
+fn ask(world: &mut World, query: &ComparisonRequest) -> AlignedVec {
+    let encoded = query.encode();
+    let Mutation { key, value, .. } = mutation::access(&encoded).expect("it was just encoded");
     world.ask(1, PeerRequestKind::Compare, 1, key, value, 1);
-    let Some((1, ReplyKind::Compared { is_whole: true }, Some(answer))) = world.settled().pop()
+    let Some((1, ReplyKind::Compared { is_complete: true }, Some(reply))) = world.settled().pop()
     else {
         panic!("there is an answer");
     };
-    answer
+    reply
 }
 
 /// A peer that follows the continuation tokens receives exactly the records that it is missing,
@@ -35,15 +35,19 @@ fn comparison_finds_exactly_the_missing_records() {
     let mut world = World::with_values_on_disk();
     let written = written();
     let mut stretch = Stretch::new(written[50].0, written[449].0).unwrap();
-    let (newer_than, known) = (written[200].1.timestamp, written[300..340].to_vec());
+    let (newer_than, peer_versions) = (written[200].1.timestamp, written[300..340].to_vec());
     let missing = written[50..450].iter().filter(|it| it.1.timestamp > newer_than);
-    let missing: BTreeSet<_> = missing.filter(|it| !known.contains(it)).copied().collect();
+    let missing: BTreeSet<_> = missing.filter(|it| !peer_versions.contains(it)).copied().collect();
     let mut received = BTreeSet::new();
     loop {
-        let question = ComparisonRequest { stretch, newer_than, own: Own::Versions(known.clone()) };
-        let answer = ask(&mut world, &question);
-        let answer = ComparisonReply::decode(&mutation::access(&answer).unwrap());
-        let Ok(ComparisonReply::Records(records)) = answer else { panic!("{answer:?}") };
+        let query = ComparisonRequest {
+            stretch,
+            newer_than,
+            own: Summary::Versions(peer_versions.clone()),
+        };
+        let reply = ask(&mut world, &query);
+        let reply = ComparisonReply::decode(&mutation::access(&reply).unwrap());
+        let Ok(ComparisonReply::Records(records)) = reply else { panic!("{reply:?}") };
         for record in records.iter() {
             let (_, record) = record.unwrap();
             assert!(received.insert((token_of(record.key), record.version)), "once");
@@ -62,11 +66,14 @@ fn equal_digest_is_reported_as_same() {
     let mut digest = Digest::default();
     written[50..450].iter().for_each(|(token, version)| digest.add(*token, *version));
     for (digest, is_same) in [(digest, true), (Digest::default(), false)] {
-        let question =
-            ComparisonRequest { stretch, newer_than: Timestamp::ZERO, own: Own::Digest(digest) };
-        let answer = ask(&mut world, &question);
-        let answer = ComparisonReply::decode(&mutation::access(&answer).unwrap()).unwrap();
-        assert_eq!(answer == ComparisonReply::Same, is_same, "{answer:?}");
+        let query = ComparisonRequest {
+            stretch,
+            newer_than: Timestamp::ZERO,
+            own: Summary::Digest(digest),
+        };
+        let reply = ask(&mut world, &query);
+        let reply = ComparisonReply::decode(&mutation::access(&reply).unwrap()).unwrap();
+        assert_eq!(reply == ComparisonReply::Same, is_same, "{reply:?}");
     }
 }
 
@@ -81,14 +88,17 @@ fn peer_learns_of_garbage_collected_deletions() {
     let placement = Placement::new(&settled);
     world.view = View::new(Arc::new(settled), Arc::new(placement), world.view.own);
     let (gone, new) = (token_of(b"gone"), token_of(b"new"));
-    let mut known = vec![written()[0], (gone, version(600)), (new, version(601))];
-    known.sort_unstable();
+    let mut peer_versions = vec![written()[0], (gone, version(600)), (new, version(601))];
+    peer_versions.sort_unstable();
     let stretch = Stretch::new(Token::MIN, Token::MAX).unwrap();
-    let question =
-        ComparisonRequest { stretch, newer_than: Timestamp::ZERO, own: Own::Versions(known) };
-    let answer = ask(&mut world, &question);
+    let query = ComparisonRequest {
+        stretch,
+        newer_than: Timestamp::ZERO,
+        own: Summary::Versions(peer_versions),
+    };
+    let reply = ask(&mut world, &query);
     let Ok(ComparisonReply::Records(records)) =
-        ComparisonReply::decode(&mutation::access(&answer).unwrap())
+        ComparisonReply::decode(&mutation::access(&reply).unwrap())
     else {
         panic!("versions are answered with records");
     };
@@ -104,12 +114,12 @@ fn received(world: &mut World, newer_than: u64) -> Vec<(usize, usize)> {
     let (mut first, mut received) = (Token(0), Vec::new());
     loop {
         let stretch = Stretch::new(first, Token(u64::MAX)).expect("there is more");
-        let own = Own::Versions(Vec::new());
-        let question = ComparisonRequest { stretch, newer_than: Timestamp(newer_than), own };
-        let bytes = ask(world, &question);
-        let answer = mutation::access(&bytes).expect("an answer is a mutation");
-        let answer = ComparisonReply::decode(&answer);
-        let Ok(ComparisonReply::Records(records)) = answer else { panic!("{answer:?}") };
+        let own = Summary::Versions(Vec::new());
+        let query = ComparisonRequest { stretch, newer_than: Timestamp(newer_than), own };
+        let bytes = ask(world, &query);
+        let reply = mutation::access(&bytes).expect("an answer is a mutation");
+        let reply = ComparisonReply::decode(&reply);
+        let Ok(ComparisonReply::Records(records)) = reply else { panic!("{reply:?}") };
         received.push((records.iter().count(), bytes.len()));
         let Some(next) = records.next else { return received };
         first = next;

@@ -94,7 +94,7 @@ impl World {
             started: WallTime::EPOCH,
             view: &self.view,
             replica_state: ReplicaState::Serving,
-            is_whole: &|_| false,
+            is_complete: &|_| false,
             wall: START,
         };
         let mutation = Mutation::new(key, value, version(number));
@@ -126,7 +126,7 @@ impl World {
                 started: WallTime::EPOCH,
                 view: &self.view,
                 replica_state: ReplicaState::Serving,
-                is_whole: &|_| false,
+                is_complete: &|_| false,
                 wall: START,
             };
             if !self.shard.on_ready(&mut self.clock, &context, ticket, &result) {
@@ -181,9 +181,9 @@ fn write_is_answered_only_when_durable() {
     world.read(2, b"key");
     assert!(world.replies.is_empty(), "no reply is sent before the write is durable");
     assert_eq!((world.shard.held_count(), world.shard.waiting_count()), (2, 0));
-    let wanted = world.shard.store().appended();
+    let appended_at = world.shard.store().appended();
     let replies = world.settled();
-    assert!(world.shard.store().durable() >= wanted);
+    assert!(world.shard.store().durable() >= appended_at);
     assert!(matches!(replies[0], (1, ReplyKind::Written { replaced: false }, None)));
     assert!(matches!(replies[1], (2, ReplyKind::Found { .. }, Some(_))));
     assert_eq!(value_of(replies[1].2.as_ref()), Some(b"value".to_vec()));

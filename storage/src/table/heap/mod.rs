@@ -134,16 +134,17 @@ pub(super) const fn item_bytes(mutation: &Mutation<'_>) -> usize {
 }
 
 /// Returns true if an item of `bytes` bytes may stay in a cell, because it fits and wastes little.
-const fn suits(bytes: usize, of_cell: usize) -> bool {
-    bytes <= of_cell && (of_cell - bytes <= of_cell / SLACK_DIVISOR || cell_bytes(bytes) == of_cell)
+const fn fits_cell(bytes: usize, capacity: usize) -> bool {
+    bytes <= capacity
+        && (capacity - bytes <= capacity / SLACK_DIVISOR || cell_bytes(bytes) == capacity)
 }
 
 /// Returns the number of cells in the next page of a size class that has `cell_count` cells of
 /// `cell_bytes` bytes.
 fn next_page_len(cell_count: usize, cell_bytes: usize) -> usize {
-    let wanted = (cell_count * cell_bytes / GROWTH_DIVISOR).clamp(cell_bytes, PAGE_BYTES);
-    let least = wanted.div_ceil(UNIT_BYTES);
-    let sizes = (least..=least + (least / 2).max(2)).map(|units| units * UNIT_BYTES);
+    let target_bytes = (cell_count * cell_bytes / GROWTH_DIVISOR).clamp(cell_bytes, PAGE_BYTES);
+    let units_min = target_bytes.div_ceil(UNIT_BYTES);
+    let sizes = (units_min..=units_min + (units_min / 2).max(2)).map(|units| units * UNIT_BYTES);
     // Choose the smallest size that wastes less than 1/64 after its last cell, or else the least
     // wasteful one.
     let bytes = sizes.min_by_key(|bytes| bytes % cell_bytes * 64 / bytes);
@@ -246,7 +247,7 @@ struct SizeClass {
     pages: Vec<(u32, u32)>,
     cell_count: usize,
     /// Number of cells in the last page that have been allocated at least once; 0 without a page.
-    taken: u32,
+    allocated: u32,
     holes: Vec<u32>,
     is_sparse: bool,
 }
@@ -254,7 +255,7 @@ struct SizeClass {
 impl SizeClass {
     /// Returns the last cell that has been allocated.
     fn last(&self) -> Option<u32> {
-        self.pages.last().map(|(page, _)| page << INDEX_BITS | (self.taken - 1))
+        self.pages.last().map(|(page, _)| page << INDEX_BITS | (self.allocated - 1))
     }
 
     /// Returns the number of cells in the last page, or 0 without a page.
@@ -350,7 +351,7 @@ impl Heap {
     /// Adds an item with stamp 0.
     pub(super) fn insert(&mut self, mutation: &Mutation<'_>) -> HeapSlot {
         let bytes = used_bytes(mutation);
-        let slot = match self.take_cell(bytes) {
+        let slot = match self.allocate_cell(bytes) {
             Some(cell) => HeapSlot(u64::from(cell)),
             None => HeapSlot(u64::from(self.add_large(bytes)) | IS_LARGE),
         };
@@ -369,7 +370,7 @@ impl Heap {
 
     /// Replaces an item, in place if it fits its cell with little slack. The stamp is preserved.
     pub(super) fn overwrite(&mut self, slot: HeapSlot, mutation: &Mutation<'_>) -> HeapSlot {
-        if suits(used_bytes(mutation), self.bytes_of(slot)) {
+        if fits_cell(used_bytes(mutation), self.bytes_of(slot)) {
             return self.write(slot, mutation);
         }
         self.free(slot);
@@ -383,7 +384,7 @@ impl Heap {
         assert!(!self.item(slot).is_tombstone(), "only a value is patched");
         // SAFETY: the cell holds an item with a value, and the heap is borrowed exclusively. Any
         // size that suits a cell fits into it.
-        unsafe { patch_item(self.address(slot), patch, |bytes| suits(bytes, cell_bytes)) }
+        unsafe { patch_item(self.address(slot), patch, |bytes| fits_cell(bytes, cell_bytes)) }
     }
 
     /// Frees the cell of a slot.
@@ -431,7 +432,7 @@ impl Heap {
 
     /// Allocates a cell for an item of `bytes` bytes. Returns `None` if the item is too large or
     /// all page numbers are in use.
-    fn take_cell(&mut self, bytes: usize) -> Option<u32> {
+    fn allocate_cell(&mut self, bytes: usize) -> Option<u32> {
         if bytes > CELL_BYTES_MAX {
             return None;
         }
@@ -439,11 +440,11 @@ impl Heap {
         if let Some(cell) = class.holes.pop() {
             return Some(cell);
         }
-        if class.taken == class.last_page_len() {
+        if class.allocated == class.last_page_len() {
             self.add_page(cell_bytes(bytes))?;
         }
         let class = &mut self.classes[class_of(bytes)];
-        class.taken += 1;
+        class.allocated += 1;
         class.last()
     }
 
@@ -461,7 +462,7 @@ impl Heap {
         let class = &mut self.classes[class_of(cell_bytes)];
         let len = next_page_len(class.cell_count, cell_bytes);
         class.pages.push((number, len as u32));
-        (class.cell_count, class.taken) = (class.cell_count + len, 0);
+        (class.cell_count, class.allocated) = (class.cell_count + len, 0);
         let address = self.arena.allocate(page_bytes(len, cell_bytes));
         self.pages[number as usize] = Page::new(address, cell_bytes);
         Some(())
@@ -484,13 +485,14 @@ impl Heap {
     /// Frees the last page if it becomes empty.
     fn drop_last(&mut self, class: usize) {
         let class = &mut self.classes[class];
-        assert!(class.taken > 0, "a size class with pages has cells");
-        class.taken -= 1;
-        if class.taken != 0 {
+        assert!(class.allocated > 0, "a size class with pages has cells");
+        class.allocated -= 1;
+        if class.allocated != 0 {
             return;
         }
         let (number, len) = class.pages.pop().expect("a size class with cells has pages");
-        (class.cell_count, class.taken) = (class.cell_count - len as usize, class.last_page_len());
+        (class.cell_count, class.allocated) =
+            (class.cell_count - len as usize, class.last_page_len());
         let page = std::mem::replace(&mut self.pages[number as usize], Page::NONE);
         self.free_numbers.push(number);
         // SAFETY: this extent was allocated by `add_page`, it holds no items, and its only

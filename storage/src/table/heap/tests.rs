@@ -28,8 +28,9 @@ impl Heap {
     pub(in crate::table) fn item_count(&self) -> u64 {
         let mut count = self.large.len() - self.free_large.len();
         for class in &self.classes {
-            let taken_count = class.cell_count - (class.last_page_len() - class.taken) as usize;
-            count += taken_count - class.holes.len();
+            let allocated_count =
+                class.cell_count - (class.last_page_len() - class.allocated) as usize;
+            count += allocated_count - class.holes.len();
             for (index, hole) in class.holes.iter().enumerate() {
                 assert_eq!(self.hole_index(*hole), Some(index));
             }

@@ -228,8 +228,8 @@ impl Segment {
     /// with zeros if fewer remain). The result is out of bounds if the segment has no buckets.
     #[inline]
     pub(super) const fn home(&self, position: u64) -> usize {
-        let place = (position << self.depth) >> 32;
-        ((place * self.buckets.len() as u64) >> 32) as usize
+        let fraction = (position << self.depth) >> 32;
+        ((fraction * self.buckets.len() as u64) >> 32) as usize
     }
 
     /// Returns the first position whose home is `bucket` or a later bucket. A result of 0 means the
@@ -241,8 +241,8 @@ impl Segment {
         }
         // The smallest 32-bit value after the prefix that maps to this bucket. If fewer than 32
         // bits follow the prefix, several home buckets may start at the same position.
-        let place = ((bucket as u64) << 32).div_ceil(self.buckets.len() as u64) << 32;
-        base.wrapping_add(place.div_ceil(1 << self.depth))
+        let fraction = ((bucket as u64) << 32).div_ceil(self.buckets.len() as u64) << 32;
+        base.wrapping_add(fraction.div_ceil(1 << self.depth))
     }
 
     /// Looks up the item of a key by probing from its home bucket.
@@ -283,13 +283,13 @@ impl Segment {
     /// Iterates over the probe sequence of `home`: all buckets that may hold items with that home.
     pub(super) fn chain(&self, home: usize) -> impl Iterator<Item = &Bucket> {
         let mut index = home;
-        let mut left = self.buckets.len();
+        let mut remaining = self.buckets.len();
         std::iter::from_fn(move || {
-            if left == 0 {
+            if remaining == 0 {
                 return None;
             }
             let bucket = &self.buckets[index];
-            left = if bucket.overflow_count() == 0 { 0 } else { left - 1 };
+            remaining = if bucket.overflow_count() == 0 { 0 } else { remaining - 1 };
             index = self.next_bucket(index);
             Some(bucket)
         })
@@ -309,11 +309,11 @@ impl Segment {
     /// capacity.
     pub(super) fn insert(&mut self, position: u64, tag: Tag, item: HeapSlot, heap: &Heap) -> usize {
         assert!((self.item_count as usize) < self.slot_count());
-        let held = heap.item(item);
+        let stored = heap.item(item);
         self.item_count += 1;
         self.expiring_count += u32::from(item.has_expiry());
-        self.expiry_next = self.expiry_next.min(held.expires_at().unwrap_or(WallTime::MAX));
-        self.timestamp_max = self.timestamp_max.max(held.version().timestamp);
+        self.expiry_next = self.expiry_next.min(stored.expires_at().unwrap_or(WallTime::MAX));
+        self.timestamp_max = self.timestamp_max.max(stored.version().timestamp);
         let mut index = self.home(position);
         let mut distance = 0;
         loop {
@@ -361,12 +361,12 @@ impl Segment {
         mutation: &Mutation<'_>,
         heap: &mut Heap,
     ) -> HeapSlot {
-        let before = self.slot(cell);
-        let slot = heap.overwrite(before, mutation);
-        if slot != before {
+        let previous = self.slot(cell);
+        let slot = heap.overwrite(previous, mutation);
+        if slot != previous {
             self.set_slot(cell, slot);
         }
-        self.expiring_count -= u32::from(before.has_expiry());
+        self.expiring_count -= u32::from(previous.has_expiry());
         self.expiring_count += u32::from(slot.has_expiry());
         self.expiry_next = self.expiry_next.min(mutation.expires_at.unwrap_or(WallTime::MAX));
         self.timestamp_max = self.timestamp_max.max(mutation.version.timestamp);
@@ -374,7 +374,7 @@ impl Segment {
     }
 
     /// Records the new timestamp of an item that was modified in place.
-    pub(super) fn note_timestamp(&mut self, timestamp: Timestamp) {
+    pub(super) fn record_timestamp(&mut self, timestamp: Timestamp) {
         self.timestamp_max = self.timestamp_max.max(timestamp);
     }
 
@@ -425,25 +425,25 @@ impl Segment {
             .zip(&counts)
             .map(|(depth, count)| Self::with_array(depth, array_len_for(*count)))
             .collect();
-        let kept_count = positions.len() - counts.iter().sum::<usize>();
+        let retained_count = positions.len() - counts.iter().sum::<usize>();
         let depth = new_segments.last().expect("a split creates at least one segment").depth;
-        let mut kept = Self::with_array(depth, array_len_for(kept_count));
+        let mut retained = Self::with_array(depth, array_len_for(retained_count));
         let mut distance_sums = vec![0; new_segments.len() + 1];
         let mut positions = positions.into_iter();
         drain(&mut self.buckets, &items.heap, |tag, slot| {
             let position = positions.next().expect("a position was computed for every item");
             let shared = u64::leading_zeros(position ^ path) as usize;
             let at = (shared - usize::from(first - 1)).min(new_segments.len());
-            let segment = new_segments.get_mut(at).unwrap_or(&mut kept);
+            let segment = new_segments.get_mut(at).unwrap_or(&mut retained);
             distance_sums[at] += segment.insert(position, tag, slot, &items.heap);
         });
-        for (segment, sum) in new_segments.iter_mut().chain([&mut kept]).zip(distance_sums) {
+        for (segment, sum) in new_segments.iter_mut().chain([&mut retained]).zip(distance_sums) {
             segment.stamps_swept_at = self.stamps_swept_at;
             segment.update_clustering(sum);
         }
         let moved_count = new_segments.iter().map(|segment| segment.item_count).sum::<u32>();
-        assert_eq!(moved_count + kept.item_count, self.item_count);
-        *self = kept;
+        assert_eq!(moved_count + retained.item_count, self.item_count);
+        *self = retained;
         Split { path, new_segments }
     }
 
@@ -474,9 +474,9 @@ impl Segment {
         let oldest = (stamp_at(now) + STAMP_COUNT - STAMP_AGE_MAX) % STAMP_COUNT;
         for bucket in &mut self.buckets {
             for slot in bucket.occupied() {
-                let held = bucket.slot(slot);
-                if stamp_age(held.stamp(), now) == STAMP_AGE_MAX {
-                    bucket.set_slot(slot, held.with_stamp(oldest));
+                let stored = bucket.slot(slot);
+                if stamp_age(stored.stamp(), now) == STAMP_AGE_MAX {
+                    bucket.set_slot(slot, stored.with_stamp(oldest));
                 }
             }
         }
@@ -492,7 +492,7 @@ impl Segment {
         self.buckets
             .iter()
             .enumerate()
-            .flat_map(|(bucket, held)| held.occupied().map(move |slot| Cell::new(bucket, slot)))
+            .flat_map(|(bucket, stored)| stored.occupied().map(move |slot| Cell::new(bucket, slot)))
     }
 
     /// Iterates over the occupied cells, starting at bucket `choice` (modulo the bucket count) and
@@ -597,20 +597,20 @@ pub(super) struct Split {
 /// positions remain, or at `depth_max`.
 fn heavy_path(positions: &[u64], depth: u8, depth_max: u8) -> (u64, Vec<usize>) {
     assert!(depth < depth_max);
-    let mut left = positions.to_vec();
+    let mut remaining = positions.to_vec();
     let mut counts = Vec::new();
     for depth in depth..depth_max {
         let is_upper = |position: u64| position << depth >> 63 != 0;
-        let before = left.len();
-        let upper_count = left.iter().filter(|position| is_upper(**position)).count();
-        let keeps_upper = upper_count * 2 > before;
-        left.retain(|position| is_upper(*position) == keeps_upper);
-        counts.push(before - left.len());
-        if left.len() * 4 <= positions.len() * 3 {
+        let previous = remaining.len();
+        let upper_count = remaining.iter().filter(|position| is_upper(**position)).count();
+        let keeps_upper = upper_count * 2 > previous;
+        remaining.retain(|position| is_upper(*position) == keeps_upper);
+        counts.push(previous - remaining.len());
+        if remaining.len() * 4 <= positions.len() * 3 {
             break;
         }
     }
-    (*left.first().expect("a segment being split is not empty"), counts)
+    (*remaining.first().expect("a segment being split is not empty"), counts)
 }
 
 fn new_array(len: usize) -> Box<[Bucket]> {
@@ -623,23 +623,23 @@ fn prefetch_items(buckets: &[Bucket], index: usize, heap: &Heap) {
     }
 }
 
-/// Calls `show` for every item, in the same order as [`drain`].
-fn visit(buckets: &[Bucket], heap: &Heap, mut show: impl FnMut(HeapSlot)) {
+/// Calls `callback` for every item, in the same order as [`drain`].
+fn visit(buckets: &[Bucket], heap: &Heap, mut callback: impl FnMut(HeapSlot)) {
     for (index, bucket) in buckets.iter().enumerate() {
         prefetch_items(buckets, index + PREFETCH_AHEAD, heap);
         for slot in bucket.occupied() {
-            show(bucket.slot(slot));
+            callback(bucket.slot(slot));
         }
     }
 }
 
-/// Removes every item and passes it to `give`.
-fn drain(buckets: &mut [Bucket], heap: &Heap, mut give: impl FnMut(Tag, HeapSlot)) {
+/// Removes every item and passes it to `consume`.
+fn drain(buckets: &mut [Bucket], heap: &Heap, mut consume: impl FnMut(Tag, HeapSlot)) {
     for index in 0..buckets.len() {
         prefetch_items(buckets, index + PREFETCH_AHEAD, heap);
         for slot in buckets[index].occupied() {
             let (tag, slot) = buckets[index].take(slot);
-            give(tag, slot);
+            consume(tag, slot);
         }
     }
 }

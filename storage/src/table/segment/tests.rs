@@ -19,9 +19,9 @@ impl Segment {
             let found = self.find(position, Tag::of(token.0), item.key(), &items.heap);
             assert_eq!(found, Some((cell, slot)));
             let last = self.probed(position, Tag::of(token.0), &items.heap);
-            let may_be_there = self.buckets[last].candidates(Tag::of(token.0)).next().is_some();
+            let has_candidate = self.buckets[last].candidates(Tag::of(token.0)).next().is_some();
             assert!(
-                last == cell.bucket() || may_be_there,
+                last == cell.bucket() || has_candidate,
                 "a search ahead ends where this one does"
             );
             let mut index = self.home(position);
@@ -205,8 +205,8 @@ fn growth_stays_within_its_bound() {
     }
     let (before, bound) = (segment.array_bytes(), segment.growth_bytes_max());
     let Split { new_segments, .. } = segment.split(16, &items);
-    let given_bytes: u64 = new_segments.iter().map(Segment::array_bytes).sum();
-    assert!(segment.array_bytes() + given_bytes <= before + bound);
+    let moved_bytes: u64 = new_segments.iter().map(Segment::array_bytes).sum();
+    assert!(segment.array_bytes() + moved_bytes <= before + bound);
 }
 
 /// As long as stamps are swept, the age is exact up to its maximum and then saturates.

@@ -114,9 +114,12 @@ impl Node {
         let run = 1_usize << (self.bits() - bits);
         let first = (rest >> self.shift) as usize & !(run - 1);
         let entries = &mut self.entries[first..first + run];
-        let before = entries[0];
-        assert!(before.child().is_none());
-        assert!(entries.iter().all(|entry| *entry == before), "a run must belong to a single leaf");
+        let previous = entries[0];
+        assert!(previous.child().is_none());
+        assert!(
+            entries.iter().all(|entry| *entry == previous),
+            "a run must belong to a single leaf"
+        );
         entries.fill(leaf);
     }
 
@@ -168,21 +171,21 @@ impl Trie {
     pub(crate) fn set(&mut self, position: u64, depth: u8, leaf: u32) {
         let leaf = Entry::of_leaf(leaf);
         let (mut node, mut bytes) = (&mut self.root, self.bytes);
-        let (mut rest, mut left, mut bits_max) = (position, u32::from(depth), ROOT_BITS_MAX);
-        while left > bits_max {
+        let (mut rest, mut bits_left, mut bits_max) = (position, u32::from(depth), ROOT_BITS_MAX);
+        while bits_left > bits_max {
             bytes -= node.bytes();
             node.widen(bits_max);
             let child_count = node.children.len();
-            node.child(rest, (left - bits_max).min(NODE_BITS_MAX));
+            node.child(rest, (bits_left - bits_max).min(NODE_BITS_MAX));
             bytes += node.bytes();
             let is_new = node.children.len() > child_count;
             node = node.child(rest, NODE_BITS_MAX);
             bytes += if is_new { node.bytes() } else { 0 };
-            (rest, left, bits_max) = (rest << bits_max, left - bits_max, NODE_BITS_MAX);
+            (rest, bits_left, bits_max) = (rest << bits_max, bits_left - bits_max, NODE_BITS_MAX);
         }
         bytes -= node.bytes();
-        node.widen(left);
-        node.fill(rest, left, leaf);
+        node.widen(bits_left);
+        node.fill(rest, bits_left, leaf);
         self.bytes = bytes + node.bytes();
     }
 
@@ -190,19 +193,19 @@ impl Trie {
     /// with prefixes of at most `depth` bits.
     pub(crate) fn growth_bytes_max(&self, position: u64, depth: u8) -> u64 {
         let mut node = &self.root;
-        let (mut rest, mut left, mut bits_max) = (position, u32::from(depth), ROOT_BITS_MAX);
+        let (mut rest, mut bits_left, mut bits_max) = (position, u32::from(depth), ROOT_BITS_MAX);
         while let Some(child) = node.entry(rest).child() {
             node = &node.children[child];
-            (rest, left, bits_max) =
-                (rest << bits_max, left.saturating_sub(bits_max), NODE_BITS_MAX);
+            (rest, bits_left, bits_max) =
+                (rest << bits_max, bits_left.saturating_sub(bits_max), NODE_BITS_MAX);
         }
-        let bits = left.min(bits_max);
+        let bits = bits_left.min(bits_max);
         let mut bytes = if bits > node.bits() { list_bytes::<Entry>(1 << bits) } else { 0 };
         let mut capacity = node.children.capacity();
-        while left > bits_max {
-            (left, bits_max) = (left - bits_max, NODE_BITS_MAX);
+        while bits_left > bits_max {
+            (bits_left, bits_max) = (bits_left - bits_max, NODE_BITS_MAX);
             bytes += list_bytes::<Node>((capacity + 4) * 2);
-            bytes += list_bytes::<Entry>(1 << left.min(NODE_BITS_MAX));
+            bytes += list_bytes::<Entry>(1 << bits_left.min(NODE_BITS_MAX));
             capacity = 0;
         }
         bytes

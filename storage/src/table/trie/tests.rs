@@ -49,12 +49,12 @@ proptest! {
     ) {
         let mut trie = Trie::new();
         let mut model = Model { leaves: vec![(0, 0)] };
-        for (crowd, position, jump) in splits {
+        for (cluster, position, jump) in splits {
             // Use a random position, or one under a few fixed prefixes.
-            let position = if crowd == 0 {
+            let position = if cluster == 0 {
                 position
             } else {
-                u64::from(crowd) << 61 | 0xabc << 49 | position >> (crowd * 12 + 3)
+                u64::from(cluster) << 61 | 0xabc << 49 | position >> (cluster * 12 + 3)
             };
             let leaf = model.leaf(position);
             let before = model.leaves[leaf].1;
@@ -87,12 +87,12 @@ proptest! {
 #[test]
 fn clustered_prefix_keeps_nodes_bounded() {
     let mut trie = Trie::new();
-    let crowd = 0x2a51 << 50;
+    let cluster = 0x2a51 << 50;
     for depth in 1..=48 {
-        trie.set(crowd ^ 1 << (64 - depth), depth, u32::from(depth));
+        trie.set(cluster ^ 1 << (64 - depth), depth, u32::from(depth));
     }
     trie.assert_invariants();
-    assert_eq!(trie.leaf(crowd), 0);
+    assert_eq!(trie.leaf(cluster), 0);
     assert!(trie.bytes() < 32 << 10, "{} bytes for 48 leaves", trie.bytes());
     assert_eq!(trie.node_len_max(), 1 << ROOT_BITS_MAX);
 }

@@ -15,7 +15,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use gridkv_sim::report::Report;
 use gridkv_sim::shrink::{Reduction, kind_of};
 use gridkv_sim::{
-    Done, Failure, assert_coverage, histories, parse_seed, run, run_reduced, say, standalone,
+    Failure, RunSummary, assert_coverage, eprint_line, histories, parse_seed, run, run_reduced,
+    standalone,
 };
 
 fn main() -> ExitCode {
@@ -25,20 +26,20 @@ fn main() -> ExitCode {
     if let Some(text) = matches.get_one::<String>("seed") {
         let seed = parse_seed(text).expect("a number");
         if is_standalone {
-            return show(standalone::run(seed));
+            return print_result(standalone::run(seed));
         }
         let reduction = match reduction(&matches) {
             Ok(reduction) => reduction,
-            Err(wrong) => {
-                say(&wrong);
+            Err(message) => {
+                eprint_line(&message);
                 return ExitCode::FAILURE;
             }
         };
         if let Some(directory) = matches.get_one::<String>("histories") {
             return write_histories(Path::new(directory), seed, &reduction);
         }
-        say(&format!("{:#?}", reduction.options(seed)));
-        return show(run_reduced(seed, &reduction));
+        eprint_line(&format!("{:#?}", reduction.options(seed)));
+        return print_result(run_reduced(seed, &reduction));
     }
     let (first, count, threads) = (number("first"), number("seeds"), number("threads"));
     let start = Instant::now();
@@ -75,7 +76,7 @@ fn main() -> ExitCode {
 }
 
 /// Prints the counters and the hash of a successful run, and returns the exit code.
-fn show(result: Result<Done, Failure>) -> ExitCode {
+fn print_result(result: Result<RunSummary, Failure>) -> ExitCode {
     match result {
         Ok(done) => {
             print_line(&format!("{}\nhash {:#x}", done.report, done.hash));
@@ -90,7 +91,7 @@ fn write_histories(directory: &Path, seed: u64, reduction: &Reduction) -> ExitCo
     for (key, text) in histories(seed, reduction) {
         let file = directory.join(format!("{seed:x}-{key}.edn"));
         if let Err(error) = std::fs::write(&file, text) {
-            say(&format!("{}: {error}", file.display()));
+            eprint_line(&format!("{}: {error}", file.display()));
             return ExitCode::FAILURE;
         }
     }
@@ -100,7 +101,7 @@ fn write_histories(directory: &Path, seed: u64, reduction: &Reduction) -> ExitCo
 /// Runs `count` seeds in parallel, stopping after `failures_max` failures. Returns the merged
 /// report and the failures.
 fn run_all(
-    run: fn(u64) -> Result<Done, Failure>,
+    run: fn(u64) -> Result<RunSummary, Failure>,
     first: u64,
     count: u64,
     threads: u64,
@@ -127,9 +128,10 @@ fn run_all(
         let workers: Vec<_> = (0..threads).map(|it| scope.spawn(move || work(it))).collect();
         let (mut report, mut failed) = (Report::default(), Vec::new());
         for worker in workers {
-            let (its_report, its_failed) = worker.join().expect("runs catch their own panics");
-            report.merge(&its_report);
-            failed.extend(its_failed);
+            let (worker_report, worker_failures) =
+                worker.join().expect("runs catch their own panics");
+            report.merge(&worker_report);
+            failed.extend(worker_failures);
         }
         (report, failed)
     })

@@ -23,13 +23,13 @@ fn main() {
     print_detections(&matches, seed);
     let (nodes, minutes) = (number("nodes") as usize, number("minutes"));
     print_false_positives(nodes, minutes, seed);
-    let many = number("join") as usize;
-    let joined = join(Options::lan(seed), many);
+    let join_count = number("join") as usize;
+    let joined = join(Options::lan(seed), join_count);
     print_line(&format!(
-        "\n{many} nodes started simultaneously converge after {} s; {} datagrams and {} exchanges each",
+        "\n{join_count} nodes started simultaneously converge after {} s; {} datagrams and {} exchanges each",
         seconds(joined.converged_after),
-        joined.datagram_count / many as u64,
-        joined.exchange_count / many as u64,
+        joined.datagram_count / join_count as u64,
+        joined.exchange_count / join_count as u64,
     ));
     print_line(&format!(
         "an additional node is known to all members after {} s",
@@ -82,14 +82,14 @@ fn print_detections(matches: &ArgMatches, seed: u64) {
     print_line(&format!("\nfailure detection time in seconds, {kills} kills"));
     print_line("nodes  Lifeguard  first p50  first p99  last p50  last p99");
     for (count, is_lifeguard) in [(3, true), (3, false), (nodes, true), (nodes, false)] {
-        let found = detections(options(is_lifeguard, 0, seed), count, kills);
+        let times = detections(options(is_lifeguard, 0, seed), count, kills);
         print_line(&format!(
             "{count:5}  {:9}  {:>9}  {:>9}  {:>8}  {:>8}",
-            yes(is_lifeguard),
-            seconds(quantile(&found.first, 50)),
-            seconds(quantile(&found.first, 99)),
-            seconds(quantile(&found.last, 50)),
-            seconds(quantile(&found.last, 99)),
+            yes_or_no(is_lifeguard),
+            seconds(quantile(&times.first, 50)),
+            seconds(quantile(&times.first, 99)),
+            seconds(quantile(&times.last, 50)),
+            seconds(quantile(&times.last, 99)),
         ));
     }
 }
@@ -99,13 +99,13 @@ fn print_false_positives(nodes: usize, minutes: u32, seed: u64) {
     print_line("loss  Lifeguard  called dead per node-hour  datagrams per node-second");
     for (loss, is_lifeguard) in [(10, true), (10, false), (30, true), (30, false)] {
         let time = Duration::from_secs(60) * minutes;
-        let sum = false_positives(options(is_lifeguard, loss, seed), nodes, time);
+        let totals = false_positives(options(is_lifeguard, loss, seed), nodes, time);
         let node_seconds = nodes as f64 * time.as_secs_f64();
         print_line(&format!(
             "{loss:3}%  {:9}  {:>25.3}  {:>25.1}",
-            yes(is_lifeguard),
-            sum.death_count as f64 * 3_600.0 / node_seconds,
-            sum.datagram_count as f64 / node_seconds,
+            yes_or_no(is_lifeguard),
+            totals.death_count as f64 * 3_600.0 / node_seconds,
+            totals.datagram_count as f64 / node_seconds,
         ));
     }
 }
@@ -145,8 +145,8 @@ fn quantile(sorted: &[Duration], percent: usize) -> Duration {
     sorted[(sorted.len() * percent / 100).min(sorted.len() - 1)]
 }
 
-fn yes(is_so: bool) -> &'static str {
-    if is_so { "yes" } else { "no" }
+fn yes_or_no(flag: bool) -> &'static str {
+    if flag { "yes" } else { "no" }
 }
 
 fn seconds(time: Duration) -> String {

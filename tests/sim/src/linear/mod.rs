@@ -20,7 +20,7 @@ use std::time::Duration;
 use gridkv_cluster::{Instant, WallTime};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::history::{Ending, Held, Kind, Operation, text};
+use super::history::{KeyState, Kind, OpOutcome, Operation, text};
 use super::world::WALL_START;
 
 /// Maximum number of states per search. A limit 15 times higher would decide one more history in
@@ -32,7 +32,7 @@ const STATE_COUNT_MAX: usize = 20_000;
 pub(super) enum Verdict {
     Linearizable,
     /// Not linearizable. The text describes the longest valid prefix found.
-    Not(String),
+    Violation(String),
     /// The search would take too long.
     Undecided,
 }
@@ -40,12 +40,12 @@ pub(super) enum Verdict {
 /// Checks the operations on one key that initially has no value. `drift_max` is the maximum error
 /// of any clock, or `None` if the error is unbounded.
 pub(super) fn check(operations: &[&Operation], drift_max: Option<Duration>) -> Verdict {
-    let verdict = Search::new(relevant(operations, false), drift_max).run();
-    let hides_some = |it: &&Operation| it.expires_at.is_some() || it.has_partial_observation();
-    if matches!(verdict, Verdict::Not(_)) && operations.iter().any(hides_some) {
+    let verdict = Search::new(relevant_calls(operations, false), drift_max).run();
+    let hides_value = |it: &&Operation| it.expires_at.is_some() || it.has_partial_observation();
+    if matches!(verdict, Verdict::Violation(_)) && operations.iter().any(hides_value) {
         // A value that was never observed may be part of a value of which only the length is known,
         // or may have expired. Retry with those operations included.
-        return Search::new(relevant(operations, true), drift_max).run();
+        return Search::new(relevant_calls(operations, true), drift_max).run();
     }
     verdict
 }
@@ -64,14 +64,14 @@ struct Call<'a> {
     completed: Option<Instant>,
 }
 
-/// Returns the operations that the search must consider, in invocation order. With `all`, includes
+/// Returns the operations that the search must consider, in invocation order. With `include_unobserved`, includes
 /// those whose effects were never observed.
-fn relevant<'a>(operations: &[&'a Operation], all: bool) -> Vec<Call<'a>> {
+fn relevant_calls<'a>(operations: &[&'a Operation], include_unobserved: bool) -> Vec<Call<'a>> {
     let mut seen: HashSet<&[u8]> = HashSet::new();
     for operation in operations {
-        let observed = match &operation.ending {
-            Ending::Found(Some((_, value))) => value.as_deref(),
-            Ending::Acknowledged(_) => {
+        let observed = match &operation.outcome {
+            OpOutcome::Found(Some((_, value))) => value.as_deref(),
+            OpOutcome::Acknowledged(_) => {
                 let before = operation.before.as_ref().and_then(|it| it.exactly());
                 before.and_then(|it| it.as_deref())
             }
@@ -82,15 +82,15 @@ fn relevant<'a>(operations: &[&'a Operation], all: bool) -> Vec<Call<'a>> {
     }
     let mut calls: Vec<Call<'_>> = Vec::new();
     for operation in operations {
-        let completed = match operation.ending {
-            Ending::NotApplied => continue,
-            Ending::None | Ending::Unknown => {
+        let completed = match operation.outcome {
+            OpOutcome::NotApplied => continue,
+            OpOutcome::None | OpOutcome::Unknown => {
                 let is_value = matches!(
                     operation.kind,
                     Kind::Write | Kind::Append | Kind::SetIfAbsent | Kind::CompareAndSet
                 );
                 let id = operation.value.split(|byte| *byte == b',').next().unwrap_or_default();
-                let is_unseen = is_value && !seen.contains(id) && !all;
+                let is_unseen = is_value && !seen.contains(id) && !include_unobserved;
                 if operation.kind == Kind::Read || is_unseen {
                     // No read observed the operation, so it can be omitted.
                     continue;
@@ -110,12 +110,12 @@ struct Search<'a> {
     calls: Vec<Call<'a>>,
     /// Bit set of the operations already linearized.
     done: Vec<u64>,
-    state: Held,
+    state: KeyState,
     drift_max: Option<Duration>,
     /// All operations before this index are linearized.
     first: usize,
     /// Number of required operations that are not yet linearized.
-    left: usize,
+    remaining: usize,
     /// Hashes of the visited states, each covering the value and the operations linearized from
     /// `first` on.
     visited: HashSet<u128>,
@@ -123,10 +123,10 @@ struct Search<'a> {
 
 impl<'a> Search<'a> {
     fn new(calls: Vec<Call<'a>>, drift_max: Option<Duration>) -> Self {
-        let left = calls.iter().filter(|call| call.completed.is_some()).count();
+        let remaining = calls.iter().filter(|call| call.completed.is_some()).count();
         let done = vec![0; calls.len().div_ceil(64)];
-        let (state, visited) = (Held::default(), HashSet::new());
-        Self { calls, done, state, drift_max, first: 0, left, visited }
+        let (state, visited) = (KeyState::default(), HashSet::new());
+        Self { calls, done, state, drift_max, first: 0, remaining, visited }
     }
 
     fn state_hash(&self) -> u128 {
@@ -149,14 +149,14 @@ impl<'a> Search<'a> {
     /// Runs a depth-first search. It keeps its steps in `path` instead of recursing, so that long
     /// histories cannot overflow the stack.
     fn run(mut self) -> Verdict {
-        let mut path: Vec<(usize, Held, usize)> = Vec::new();
+        let mut path: Vec<(usize, KeyState, usize)> = Vec::new();
         let mut deepest: Vec<usize> = Vec::new();
         let mut next = 0;
         loop {
-            if self.left == 0 {
+            if self.remaining == 0 {
                 return Verdict::Linearizable;
             }
-            if let Some(index) = self.step_from(next) {
+            if let Some(index) = self.next_candidate(next) {
                 let before = self.state.clone();
                 let first = self.first;
                 self.take(index);
@@ -168,7 +168,7 @@ impl<'a> Search<'a> {
                     next = self.first;
                     continue;
                 }
-                self.put_back(index, before, first);
+                self.undo(index, before, first);
                 next = index + 1;
                 continue;
             }
@@ -176,9 +176,9 @@ impl<'a> Search<'a> {
                 deepest = path.iter().map(|(index, ..)| *index).collect();
             }
             let Some((index, before, first)) = path.pop() else {
-                return Verdict::Not(self.describe(&deepest));
+                return Verdict::Violation(self.describe(&deepest));
             };
-            self.put_back(index, before, first);
+            self.undo(index, before, first);
             next = index + 1;
         }
     }
@@ -191,23 +191,24 @@ impl<'a> Search<'a> {
             Some(call) => format!("\n  {:?}", call.operation),
             None => "\n  its end".to_owned(),
         });
-        let left = (self.first..self.calls.len()).filter(|index| !self.is_done(*index)).take(8);
-        let left = left.map(|index| format!("\n  {:?}", self.calls[index].operation));
+        let remaining =
+            (self.first..self.calls.len()).filter(|index| !self.is_done(*index)).take(8);
+        let remaining = remaining.map(|index| format!("\n  {:?}", self.calls[index].operation));
         let value = self.state.value.as_deref().map(text);
-        let (last, left): (String, String) = (last.collect(), left.collect());
+        let (last, remaining): (String, String) = (last.collect(), remaining.collect());
         let until = self.state.expires_at;
-        format!("after{last}\nit is {value:?} until {until:?}, and left are{left}")
+        format!("after{last}\nit is {value:?} until {until:?}, and left are{remaining}")
     }
 
     /// Returns the first call at or after `next` that can be linearized now. The index after the
     /// last call represents the key's expiry.
-    fn step_from(&self, next: usize) -> Option<usize> {
+    fn next_candidate(&self, next: usize) -> Option<usize> {
         let bound = self.bound();
         let call = (next.max(self.first)..self.calls.len())
             .take_while(|index| self.calls[*index].invoked <= bound)
-            .find(|index| !self.is_done(*index) && self.fits(*index));
+            .find(|index| !self.is_done(*index) && self.is_consistent(*index));
         call.or_else(|| {
-            (next <= self.calls.len() && self.can_end(bound)).then_some(self.calls.len())
+            (next <= self.calls.len() && self.may_expire_by(bound)).then_some(self.calls.len())
         })
     }
 
@@ -231,7 +232,7 @@ impl<'a> Search<'a> {
     }
 
     /// Returns `true` if the key may expire by `bound`.
-    fn can_end(&self, bound: Instant) -> bool {
+    fn may_expire_by(&self, bound: Instant) -> bool {
         let Some(expires_at) = self.state.expires_at else { return false };
         self.drift_max.is_none_or(|drift_max| instant_of(expires_at - drift_max) <= bound)
     }
@@ -243,15 +244,15 @@ impl<'a> Search<'a> {
     }
 
     /// Returns `true` if the call's observation matches the current value.
-    fn fits(&self, index: usize) -> bool {
+    fn is_consistent(&self, index: usize) -> bool {
         let operation = self.calls[index].operation;
-        match &operation.ending {
-            Ending::Found(found) => {
+        match &operation.outcome {
+            OpOutcome::Found(found) => {
                 let value = found.as_ref().and_then(|it| it.1.as_ref());
                 value == self.state.value.as_ref() && self.may_be_seen(operation.invoked)
             }
-            Ending::Acknowledged(_) => operation.before.as_ref().is_none_or(|before| {
-                before.fits(&self.state.value) && self.may_be_seen(operation.invoked)
+            OpOutcome::Acknowledged(_) => operation.before.as_ref().is_none_or(|before| {
+                before.is_consistent(&self.state.value) && self.may_be_seen(operation.invoked)
             }),
             // An operation that would have no effect can be treated as never applied.
             _ => operation.apply_to(&self.state).is_some_and(|after| after != self.state),
@@ -262,11 +263,11 @@ impl<'a> Search<'a> {
     /// key.
     fn take(&mut self, index: usize) {
         if index == self.calls.len() {
-            self.state = Held::default();
+            self.state = KeyState::default();
             return;
         }
         self.done[index / 64] |= 1 << (index % 64);
-        self.left -= usize::from(self.calls[index].completed.is_some());
+        self.remaining -= usize::from(self.calls[index].completed.is_some());
         if let Some(after) = self.calls[index].operation.apply_to(&self.state) {
             self.state = after;
         }
@@ -276,10 +277,10 @@ impl<'a> Search<'a> {
     }
 
     /// Reverts the step that linearized the call at `index`.
-    fn put_back(&mut self, index: usize, before: Held, first: usize) {
+    fn undo(&mut self, index: usize, before: KeyState, first: usize) {
         if let Some(call) = self.calls.get(index) {
             self.done[index / 64] &= !(1 << (index % 64));
-            self.left += usize::from(call.completed.is_some());
+            self.remaining += usize::from(call.completed.is_some());
         }
         self.state = before;
         self.first = first;

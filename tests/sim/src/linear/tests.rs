@@ -1,9 +1,9 @@
 use super::*;
-use crate::history::{Before, Operation};
+use crate::history::{OldValue, Operation};
 use gridkv_cluster::Version;
 use gridkv_cluster::quorum::Level;
 
-fn operation(kind: Kind, value: &str, from: u64, to: Option<u64>, ending: Ending) -> Operation {
+fn operation(kind: Kind, value: &str, from: u64, to: Option<u64>, outcome: OpOutcome) -> Operation {
     Operation {
         client: 0,
         node: 0,
@@ -17,27 +17,27 @@ fn operation(kind: Kind, value: &str, from: u64, to: Option<u64>, ending: Ending
         invoked: Instant::from_nanos(from),
         completed: to.map(Instant::from_nanos),
         before: None,
-        ending,
+        outcome,
     }
 }
 
 fn write(value: &str, from: u64, to: u64) -> Operation {
-    operation(Kind::Write, value, from, Some(to), Ending::Acknowledged(None))
+    operation(Kind::Write, value, from, Some(to), OpOutcome::Acknowledged(None))
 }
 
 fn lost(value: &str, from: u64) -> Operation {
-    operation(Kind::Write, value, from, None, Ending::Unknown)
+    operation(Kind::Write, value, from, None, OpOutcome::Unknown)
 }
 
 fn read(value: Option<&str>, from: u64, to: u64) -> Operation {
     let value = value.map(|it| it.as_bytes().to_vec());
-    operation(Kind::Read, "", from, Some(to), Ending::Found(Some((Version::ZERO, value))))
+    operation(Kind::Read, "", from, Some(to), OpOutcome::Found(Some((Version::ZERO, value))))
 }
 
 fn change(kind: Kind, value: &str, before: Option<&str>, from: u64, to: u64) -> Operation {
-    let before = Some(Before::Exactly(before.map(|it| it.as_bytes().to_vec())));
-    let ending = Ending::Acknowledged(None);
-    Operation { before, ..operation(kind, value, from, Some(to), ending) }
+    let before = Some(OldValue::Exactly(before.map(|it| it.as_bytes().to_vec())));
+    let outcome = OpOutcome::Acknowledged(None);
+    Operation { before, ..operation(kind, value, from, Some(to), outcome) }
 }
 
 fn verdict(operations: &[Operation]) -> Verdict {
@@ -53,7 +53,7 @@ fn sequential_history_is_linearizable() {
         change(Kind::Append, "b,", Some("a,"), 6, 7),
         read(Some("a,b,"), 8, 9),
         change(Kind::SetIfAbsent, "c,", Some("a,b,"), 10, 11),
-        operation(Kind::Delete, "", 12, Some(13), Ending::Acknowledged(None)),
+        operation(Kind::Delete, "", 12, Some(13), OpOutcome::Acknowledged(None)),
         change(Kind::SetIfAbsent, "d,", None, 14, 15),
         read(Some("d,"), 16, 17),
     ];
@@ -63,7 +63,7 @@ fn sequential_history_is_linearizable() {
 #[test]
 fn stale_read_is_not_linearizable() {
     let history = [write("a,", 0, 1), write("b,", 2, 3), read(Some("a,"), 4, 5)];
-    assert!(matches!(verdict(&history), Verdict::Not(_)));
+    assert!(matches!(verdict(&history), Verdict::Violation(_)));
     let early = [write("a,", 0, 1), write("b,", 2, 6), read(Some("a,"), 4, 5)];
     assert_eq!(verdict(&early), Verdict::Linearizable, "they overlap");
 }
@@ -72,7 +72,7 @@ fn stale_read_is_not_linearizable() {
 fn reads_do_not_go_back() {
     let history =
         [write("a,", 0, 1), write("b,", 2, 20), read(Some("b,"), 3, 4), read(Some("a,"), 5, 6)];
-    assert!(matches!(verdict(&history), Verdict::Not(_)));
+    assert!(matches!(verdict(&history), Verdict::Violation(_)));
 }
 
 #[test]
@@ -94,15 +94,15 @@ fn unknown_operation_applies_late_or_never() {
         read(Some("c,"), 8, 9),
         read(Some("b,"), 10, 11),
     ];
-    assert!(matches!(verdict(&twice), Verdict::Not(_)));
+    assert!(matches!(verdict(&twice), Verdict::Violation(_)));
     let before_its_call = [read(Some("b,"), 0, 1), lost("b,", 2)];
-    assert!(matches!(verdict(&before_its_call), Verdict::Not(_)));
+    assert!(matches!(verdict(&before_its_call), Verdict::Violation(_)));
 }
 
 #[test]
 fn unapplied_operation_is_not_seen() {
-    let refused = operation(Kind::Write, "a,", 0, Some(1), Ending::NotApplied);
-    assert!(matches!(verdict(&[refused, read(Some("a,"), 2, 3)]), Verdict::Not(_)));
+    let refused = operation(Kind::Write, "a,", 0, Some(1), OpOutcome::NotApplied);
+    assert!(matches!(verdict(&[refused, read(Some("a,"), 2, 3)]), Verdict::Violation(_)));
 }
 
 /// Two increments must not both read the same value.
@@ -113,7 +113,7 @@ fn lost_update_is_not_linearizable() {
         change(Kind::Increment, "", None, 1, 11),
         read(Some("1"), 20, 21),
     ];
-    assert!(matches!(verdict(&history), Verdict::Not(_)));
+    assert!(matches!(verdict(&history), Verdict::Violation(_)));
     let history = [
         change(Kind::Increment, "", None, 0, 10),
         change(Kind::Increment, "", Some("1"), 1, 11),
@@ -136,7 +136,7 @@ fn long_history_of_many_clients_is_decided() {
     }
     assert_eq!(verdict(&history), Verdict::Linearizable);
     history[800].before = history[799].before.clone();
-    assert!(matches!(verdict(&history), Verdict::Not(_)));
+    assert!(matches!(verdict(&history), Verdict::Violation(_)));
 }
 
 /// Returns a 1 ms write of a value that expires one second after the start of the run.
@@ -155,15 +155,15 @@ fn read_at(value: Option<&str>, from_ms: u64) -> Operation {
 #[test]
 fn key_expires_once_within_the_drift() {
     let early = [expiring_write("a,", 0), read_at(None, 400)];
-    assert!(matches!(verdict(&early), Verdict::Not(_)));
+    assert!(matches!(verdict(&early), Verdict::Violation(_)));
     let in_time = [expiring_write("a,", 0), read_at(Some("a,"), 400), read_at(None, 600)];
     assert_eq!(verdict(&in_time), Verdict::Linearizable);
     let late = [expiring_write("a,", 0), read_at(Some("a,"), 1_499)];
     assert_eq!(verdict(&late), Verdict::Linearizable);
     let too_late = [expiring_write("a,", 0), read_at(Some("a,"), 1_501)];
-    assert!(matches!(verdict(&too_late), Verdict::Not(_)));
+    assert!(matches!(verdict(&too_late), Verdict::Violation(_)));
     let again = [expiring_write("a,", 0), read_at(None, 600), read_at(Some("a,"), 700)];
-    assert!(matches!(verdict(&again), Verdict::Not(_)));
+    assert!(matches!(verdict(&again), Verdict::Violation(_)));
     let unseen = [expiring_write("a,", 0), write("b,", 2_000_000_000, 2_000_000_001)];
     assert_eq!(verdict(&unseen), Verdict::Linearizable);
     let absent = [

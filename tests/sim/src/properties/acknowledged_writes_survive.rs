@@ -3,7 +3,7 @@
 
 use gridkv_cluster::Version;
 
-use super::{cleared, forgotten, is_kept, operations_on};
+use super::{cleared, must_survive, newest_collected, operations_on};
 use crate::clients::key_of;
 use crate::world::World;
 
@@ -23,11 +23,11 @@ pub(super) fn acknowledged_writes_survive(world: &mut World) {
         }
         let operations = operations_on(world, key);
         if newest == Version::ZERO {
-            newest = forgotten(world, &operations);
+            newest = newest_collected(world, &operations);
         }
         for write in operations {
             let Some(version) = write.written().filter(|it| *it > cleared(world)) else { continue };
-            if is_kept(world, write, write.needed) {
+            if must_survive(world, write, write.needed) {
                 checked += 1;
                 assert!(newest >= version, "key-{key} has {newest:?} only: {write:?}");
             }

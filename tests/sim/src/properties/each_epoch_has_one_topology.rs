@@ -2,9 +2,9 @@
 
 use gridkv_cluster::topology::Topology;
 
-use super::watch::Watch;
+use super::monitor::Monitor;
 
-pub(super) fn each_epoch_has_one_topology(watch: &mut Watch, topology: &Topology) {
-    let known = watch.topologies.entry(topology.epoch).or_insert_with(|| topology.clone());
-    assert_eq!(*known, *topology, "two topologies of epoch {}", topology.epoch);
+pub(super) fn each_epoch_has_one_topology(monitor: &mut Monitor, topology: &Topology) {
+    let first_seen = monitor.topologies.entry(topology.epoch).or_insert_with(|| topology.clone());
+    assert_eq!(*first_seen, *topology, "two topologies of epoch {}", topology.epoch);
 }

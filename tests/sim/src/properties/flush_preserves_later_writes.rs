@@ -10,9 +10,9 @@ pub(super) fn flush_preserves_later_writes(world: &mut World) {
         return;
     }
     let mut checked = 0;
-    for (replied, epoch) in world.watch.flushes.iter().filter_map(|it| it.done()) {
-        let cleared = world.watch.topologies[&epoch.0].cleared();
-        for write in world.ledger.operations.iter().filter(|it| it.invoked > replied) {
+    for (replied, epoch) in world.monitor.flushes.iter().filter_map(|it| it.done()) {
+        let cleared = world.monitor.topologies[&epoch.0].cleared();
+        for write in world.history.operations.iter().filter(|it| it.invoked > replied) {
             let Some(version) = write.written() else { continue };
             checked += 1;
             assert!(version > cleared, "it is removed by a flush that was over: {write:?}");

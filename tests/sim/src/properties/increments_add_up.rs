@@ -1,15 +1,15 @@
 //! A counter that was only incremented is at least the number of acknowledged increments, and at
 //! most that number plus the increments with an unknown outcome.
 
+use super::monitor::AppliedFlush;
 use super::operations_on;
-use super::watch::Removal;
-use crate::history::{Class, Ending, Kind, Operation, number};
+use crate::history::{Class, Kind, OpOutcome, Operation, number};
 use crate::world::World;
 use gridkv_cluster::Instant;
 
 pub(super) fn increments_add_up(world: &mut World) {
     // Increments that started after the reply to the last flush cannot have been removed by it.
-    let done = |it: &Removal| it.replied.or(it.known);
+    let done = |it: &AppliedFlush| it.replied.or(it.installed_at);
     let Some(flushed) = world.removals().last().map_or(Some(Instant::ZERO), done) else { return };
     let mut checked = 0;
     for key in 0..world.options.key_count {
@@ -18,21 +18,21 @@ pub(super) fn increments_add_up(world: &mut World) {
         // Check for data loss from the first operation on, because even the first increment may be
         // lost.
         let Some(first) = operations.first().filter(|_| is_counter) else { continue };
-        if !super::is_kept(world, first, usize::from(world.options.replica_count) / 2 + 1) {
+        if !super::must_survive(world, first, usize::from(world.options.replica_count) / 2 + 1) {
             continue;
         }
         let Some(last) = operations.iter().rfind(|it| it.kind == Kind::Read) else { continue };
-        let Ending::Found(found) = &last.ending else { continue };
-        let shown = found.as_ref().and_then(|it| it.1.as_deref()).map_or(0, number);
+        let OpOutcome::Found(found) = &last.outcome else { continue };
+        let observed = found.as_ref().and_then(|it| it.1.as_deref()).map_or(0, number);
         let increments = || operations.iter().filter(|it| it.kind == Kind::Increment);
         let is_done = |it: &&&Operation| it.invoked > flushed && is_done_before(it, last);
         let done = increments().filter(is_done).count() as u64;
-        let may_be = increments().filter(|it| it.may_have_written()).count() as u64;
-        let unknown = may_be - done;
+        let possible = increments().filter(|it| it.may_have_written()).count() as u64;
+        let unknown = possible - done;
         checked += 1;
         assert!(
-            shown >= done && shown <= done + unknown,
-            "key-{key} shows {shown} after {done} increments, and {unknown} that may be done",
+            observed >= done && observed <= done + unknown,
+            "key-{key} shows {observed} after {done} increments, and {unknown} that may be done",
         );
     }
     world.report.add("checked: counters", checked);

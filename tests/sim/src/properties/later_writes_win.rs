@@ -4,8 +4,8 @@
 //! "Earlier" refers to real time as clients observe it. This property never inspects versions,
 //! because a version-based check would accept a later write that was assigned the smaller version.
 
-use super::{is_kept, must_intersect, operations_on, reach};
-use crate::history::{Ending, Kind, Operation};
+use super::{must_intersect, must_survive, operations_on, reach};
+use crate::history::{Kind, OpOutcome, Operation};
 use crate::world::World;
 use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Level;
@@ -23,13 +23,16 @@ pub(super) fn check(world: &World, kind: Kind) -> u64 {
         let operations = operations_on(world, key);
         let overwrites = |it: &&Operation| {
             let is_majority = must_intersect(world, reach(world, it), reach(world, it));
-            it.kind == kind && is_acknowledged(it) && is_majority && is_kept(world, it, it.needed)
+            it.kind == kind
+                && is_acknowledged(it)
+                && is_majority
+                && must_survive(world, it, it.needed)
         };
         let overwrites: Vec<&Operation> = operations.iter().copied().filter(overwrites).collect();
         for read in &operations {
-            let Ending::Found(found) = &read.ending else { continue };
+            let OpOutcome::Found(found) = &read.outcome else { continue };
             let is_seen = |it: &&&Operation| {
-                has_ended_by(it, read.invoked)
+                has_completed_by(it, read.invoked)
                     && must_intersect(world, reach(world, it), reach(world, read))
             };
             let Some(later) = overwrites.iter().rfind(is_seen) else { continue };
@@ -70,12 +73,14 @@ fn check_absence(world: &World, all: &[&Operation], later: &Operation, read: &Op
         let removes = it.kind == Kind::Delete || it.expires_at.is_some();
         removes && it.may_have_written() && it.invoked <= end && !precedes(world, it, later)
     };
-    let may_be_flushed = world.watch.flushes.iter().any(|flush| {
-        flush.begun <= end && flush.done().is_none_or(|(replied, _)| replied >= later.invoked)
+    let may_be_flushed = world.monitor.flushes.iter().any(|flush| {
+        flush.started_at <= end && flush.done().is_none_or(|(replied, _)| replied >= later.invoked)
     });
-    let is_wild = world.options.faults.wild_jump.is_some();
+    let has_wild_jumps = world.options.faults.wild_jump.is_some();
     assert!(
-        all.iter().any(may_remove) || may_be_flushed || is_wild && !world.watch.flushes.is_empty(),
+        all.iter().any(may_remove)
+            || may_be_flushed
+            || has_wild_jumps && !world.monitor.flushes.is_empty(),
         "a write has lost to an earlier deletion:\n{later:?}\n{read:?}"
     );
 }
@@ -83,8 +88,8 @@ fn check_absence(world: &World, all: &[&Operation], later: &Operation, read: &Op
 /// Returns `true` if `consistency.md` guarantees that `later` wins over `earlier`.
 fn precedes(world: &World, earlier: &Operation, later: &Operation) -> bool {
     let must_intersect = must_intersect(world, reach(world, earlier), reach(world, later));
-    if is_acknowledged(earlier) && must_intersect && is_kept(world, earlier, earlier.needed) {
-        return has_ended_by(earlier, later.invoked);
+    if is_acknowledged(earlier) && must_intersect && must_survive(world, earlier, earlier.needed) {
+        return has_completed_by(earlier, later.invoked);
     }
     // A plain write with an unknown outcome, or on too few replicas, is ordered by timestamp.
     let is_plain = earlier.kind == Kind::Write && earlier.level != Level::Linearizable;
@@ -93,13 +98,13 @@ fn precedes(world: &World, earlier: &Operation, later: &Operation) -> bool {
     is_plain
         && is_long_before
         && world.options.faults.wild_jump.is_none()
-        && is_kept(world, earlier, 1)
+        && must_survive(world, earlier, 1)
 }
 
 fn is_acknowledged(operation: &Operation) -> bool {
-    matches!(operation.ending, Ending::Acknowledged(_))
+    matches!(operation.outcome, OpOutcome::Acknowledged(_))
 }
 
-fn has_ended_by(operation: &Operation, time: Instant) -> bool {
+fn has_completed_by(operation: &Operation, time: Instant) -> bool {
     operation.completed.is_some_and(|at| at < time)
 }

@@ -3,17 +3,17 @@
 //! installed its topology. A flush may leave a key unchanged if it got no reply, or if most of the
 //! key's replicas learn of it late.
 
-use super::watch::Removal;
-use super::{is_kept, operations_on};
-use crate::history::{Class, Ending, Kind, Operation};
+use super::monitor::AppliedFlush;
+use super::{must_survive, operations_on};
+use crate::history::{Class, Kind, OpOutcome, Operation};
 use crate::linear::{self, Verdict};
 use crate::world::World;
 use gridkv_cluster::quorum::Level;
 
 pub(super) fn linearizable_keys_have_linearizable_histories(world: &mut World) {
     // A node with a wrong clock may expire keys at any time if it holds their only replicas.
-    let is_wild = world.options.faults.wild_jump.is_some();
-    let drift_max = (!is_wild).then_some(world.options.drift_max);
+    let has_wild_jumps = world.options.faults.wild_jump.is_some();
+    let drift_max = (!has_wild_jumps).then_some(world.options.drift_max);
     let (mut checked, mut flushed, mut undecided) = (0, 0, 0);
     for key in 0..world.options.key_count {
         if world.clients.classes[key] == Class::Mixed {
@@ -25,7 +25,7 @@ pub(super) fn linearizable_keys_have_linearizable_histories(world: &mut World) {
         let Some(first) = linearizable.first().copied() else { continue };
         let flushes = flushes(world, key);
         linearizable.extend(&flushes);
-        if !is_kept(world, first, usize::from(world.options.replica_count) / 2 + 1) {
+        if !must_survive(world, first, usize::from(world.options.replica_count) / 2 + 1) {
             continue;
         }
         match linear::check(&linearizable, drift_max) {
@@ -34,12 +34,12 @@ pub(super) fn linearizable_keys_have_linearizable_histories(world: &mut World) {
                 flushed += flushes.len() as u64;
             }
             Verdict::Undecided => undecided += 1,
-            Verdict::Not(stuck) => {
+            Verdict::Violation(description) => {
                 let lines: Vec<String> = linearizable.iter().map(|it| format!("{it:?}")).collect();
                 for line in lines {
-                    world.trace.say(world.now, || line);
+                    world.trace.log(world.now, || line);
                 }
-                panic!("the history of key-{key} is not linearizable: {stuck}");
+                panic!("the history of key-{key} is not linearizable: {description}");
             }
         }
     }
@@ -50,10 +50,10 @@ pub(super) fn linearizable_keys_have_linearizable_histories(world: &mut World) {
 
 /// Returns all flushes as operations on one key.
 pub(crate) fn flushes(world: &World, key: usize) -> Vec<Operation> {
-    let flush = |removal: Removal| {
-        let is_sure = removal.replied.is_some()
-            && !world.may_outlive_flush(key, removal.epoch, removal.begun);
-        let completed = removal.known.filter(|_| is_sure);
+    let flush = |removal: AppliedFlush| {
+        let is_certain = removal.replied.is_some()
+            && !world.may_outlive_flush(key, removal.epoch, removal.started_at);
+        let completed = removal.installed_at.filter(|_| is_certain);
         Operation {
             client: usize::MAX,
             node: 0,
@@ -64,10 +64,10 @@ pub(crate) fn flushes(world: &World, key: usize) -> Vec<Operation> {
             value: Vec::new(),
             expected: None,
             expires_at: None,
-            invoked: removal.begun,
+            invoked: removal.started_at,
             completed,
             before: None,
-            ending: completed.map_or(Ending::Unknown, |_| Ending::Acknowledged(None)),
+            outcome: completed.map_or(OpOutcome::Unknown, |_| OpOutcome::Acknowledged(None)),
         }
     };
     world.removals().into_iter().map(flush).collect()

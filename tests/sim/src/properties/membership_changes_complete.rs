@@ -13,11 +13,11 @@ pub(super) fn membership_changes_complete(world: &World) -> Result<(), String> {
         };
         let members = topology.members.len();
         let factor = usize::from(topology.replica_count).min(members);
-        let is_whole = topology.slots.iter().all(|run| run.present.len() == factor);
+        let is_fully_replicated = topology.slots.iter().all(|run| run.present.len() == factor);
         if members != world.options.node_count {
             return Err(format!("n{node} knows {members} members"));
         }
-        if topology.moving_count() > 0 || !is_whole {
+        if topology.moving_count() > 0 || !is_fully_replicated {
             return Err(format!("n{node} waits for {} slots to move", topology.moving_count()));
         }
     }

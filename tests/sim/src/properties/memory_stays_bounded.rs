@@ -9,15 +9,15 @@ use crate::world::World;
 const HELD_MAX: usize = 20_000;
 
 pub(super) fn memory_stays_bounded(world: &mut World) {
-    let most = world.watch.most;
+    let peak = world.monitor.peak;
     // Completed operations keep their slots while an earlier operation is still in flight.
-    assert!(most.ops <= 2 * OP_COUNT_MAX, "{most:?}");
-    assert!(most.promises <= PROMISE_COUNT_MAX, "{most:?}");
-    assert!(most.parked <= HELD_MAX, "{most:?}");
-    assert!(most.answers <= HELD_MAX, "{most:?}");
-    world.report.raise("most operations held", most.ops as u64);
-    world.report.raise("most promises held", most.promises as u64);
-    world.report.raise("most messages parked", most.parked as u64);
-    world.report.raise("most answers held", most.answers as u64);
+    assert!(peak.ops <= 2 * OP_COUNT_MAX, "{peak:?}");
+    assert!(peak.promises <= PROMISE_COUNT_MAX, "{peak:?}");
+    assert!(peak.parked <= HELD_MAX, "{peak:?}");
+    assert!(peak.held_replies <= HELD_MAX, "{peak:?}");
+    world.report.raise("most operations held", peak.ops as u64);
+    world.report.raise("most promises held", peak.promises as u64);
+    world.report.raise("most messages parked", peak.parked as u64);
+    world.report.raise("most answers held", peak.held_replies as u64);
     world.report.count("checked: memory");
 }

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 use gridkv_cluster::NodeId;
 use gridkv_cluster::topology::Topology;
 
-use super::watch::Watch;
+use super::monitor::Monitor;
 
-pub(super) fn migrations_keep_zones_distinct(watch: &Watch, topology: &Topology) {
-    let Some(before) = watch.topologies.get(&(topology.epoch - 1)) else { return };
+pub(super) fn migrations_keep_zones_distinct(monitor: &Monitor, topology: &Topology) {
+    let Some(previous) = monitor.topologies.get(&(topology.epoch - 1)) else { return };
     let zone_count = |nodes: &[u16]| {
         let members = nodes.iter().filter_map(|node| topology.by_node(NodeId(*node)));
         members.map(|member| &member.zone).collect::<BTreeSet<_>>().len()
@@ -22,7 +22,7 @@ pub(super) fn migrations_keep_zones_distinct(watch: &Watch, topology: &Topology)
     }
     for run in topology.slots.iter().filter(|run| run.since == topology.epoch) {
         // A migration that started while a zone was missing completes first (seed 0x52889).
-        let earlier = before.slots.iter().find(|earlier| earlier.last >= run.last);
+        let earlier = previous.slots.iter().find(|earlier| earlier.last >= run.last);
         if earlier.is_none_or(|earlier| earlier.next != run.next)
             && run.next.len() == count
             && run.present.len() == count

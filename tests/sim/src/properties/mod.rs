@@ -13,6 +13,7 @@ pub mod linearizable_keys_have_linearizable_histories;
 pub mod membership_changes_complete;
 pub mod memory_stays_bounded;
 pub mod migrations_keep_zones_distinct;
+pub(super) mod monitor;
 pub mod new_voters_are_consulted;
 pub mod nodes_agree_on_the_ring_after_healing;
 pub mod nodes_recover_lost_data;
@@ -32,7 +33,6 @@ pub mod tombstones_are_collected;
 pub mod tombstones_outlast_late_writes;
 pub mod unapplied_writes_are_never_visible;
 pub mod version_identifies_one_value;
-pub(super) mod watch;
 
 use gridkv_cluster::Version;
 use gridkv_cluster::quorum::Level;
@@ -41,11 +41,11 @@ pub(super) use self::linearizable_keys_have_linearizable_histories::flushes;
 pub(super) use self::quorums_count_only_valid_replies::quorums_count_only_valid_replies;
 use self::recovering_members_do_not_vote::recovering_members_do_not_vote;
 use self::rejected_repairs_are_retried::rejected_repairs_are_retried;
-pub(super) use self::replicas_converge_after_healing::replicas_are_equal_unread;
+pub(super) use self::replicas_converge_after_healing::replicas_match_before_reads;
 pub(super) use self::replicas_keep_acknowledged_writes::replicas_keep_acknowledged_writes;
 pub(super) use self::tombstones_are_collected::tombstones_are_collected;
 use super::clients::token_of_key;
-use super::history::{Ending, Kind, Operation};
+use super::history::{Kind, OpOutcome, Operation};
 use super::world::World;
 
 /// Checks that the cluster is healthy after the faults have stopped. The error says why it is not.
@@ -91,33 +91,33 @@ fn collected(world: &World) -> Version {
 
 /// Returns the version of the newest tombstone that may have been collected. A missing record is
 /// treated as having this version.
-fn forgotten(world: &World, operations: &[&Operation]) -> Version {
+fn newest_collected(world: &World, operations: &[&Operation]) -> Version {
     let collected = collected(world);
-    let is_dead = |it: &&&Operation| it.kind == Kind::Delete || it.expires_at.is_some();
-    let dead = operations.iter().filter(is_dead).filter(|it| it.may_have_written());
+    let leaves_tombstone = |it: &&&Operation| it.kind == Kind::Delete || it.expires_at.is_some();
+    let deletions = operations.iter().filter(leaves_tombstone).filter(|it| it.may_have_written());
     // Operations with an unknown outcome have no known version.
-    let versions = dead.map(|it| it.written().unwrap_or(collected));
+    let versions = deletions.map(|it| it.written().unwrap_or(collected));
     // A linearizable read that finds an expired key writes a tombstone with a new version.
-    let ended = operations.iter().filter_map(|it| match &it.ending {
-        Ending::Found(Some((version, None))) => Some(*version),
+    let expired = operations.iter().filter_map(|it| match &it.outcome {
+        OpOutcome::Found(Some((version, None))) => Some(*version),
         _ => None,
     });
-    versions.chain(ended).filter(|version| *version <= collected).max().unwrap_or_default()
+    versions.chain(expired).filter(|version| *version <= collected).max().unwrap_or_default()
 }
 
 /// Returns `true` if fewer than `needed` of the key's replicas lost data simultaneously since the
 /// operation started, so that at least one replica still has its record.
-fn is_kept(world: &World, operation: &Operation, needed: usize) -> bool {
+fn must_survive(world: &World, operation: &Operation, needed: usize) -> bool {
     let token = token_of_key(operation.key);
     // Two nodes hold only two replicas, even with a replication factor of 3 (seed 0x4c906).
     let needed = needed.min(world.options.node_count);
     // A cluster that was found empty may have admitted other nodes since, so count every node that
     // ever stored the key.
-    let placements = &world.watch.placements;
-    let keeps = |own| placements.values().any(|it| it.replicas(token).contains(&own));
-    let lost = world.loss_tracker.most_at_once(operation.invoked, keeps);
-    let is_promised = world.options.is_within_tolerance && needed > world.spare_count();
-    assert!(lost < needed || !is_promised, "more went wrong than was to: {lost}");
+    let placements = &world.monitor.placements;
+    let is_replica = |own| placements.values().any(|it| it.replicas(token).contains(&own));
+    let lost = world.loss_tracker.max_simultaneous(operation.invoked, is_replica);
+    let is_guaranteed = world.options.is_within_tolerance && needed > world.tolerated_losses();
+    assert!(lost < needed || !is_guaranteed, "more went wrong than was to: {lost}");
     lost < needed
 }
 
@@ -126,14 +126,14 @@ fn is_kept(world: &World, operation: &Operation, needed: usize) -> bool {
 /// majority operations include it, operations with a fixed count do not, and reads with a fixed
 /// count may query former replicas.
 fn reach(world: &World, operation: &Operation) -> usize {
-    let is_number = matches!(operation.level, Level::One | Level::Count(_));
+    let is_fixed_count = matches!(operation.level, Level::One | Level::Count(_));
     let options = &world.options;
-    let has_moves =
-        options.faults.change.is_some() || options.is_hasty || options.is_troubled_early;
-    if is_number && has_moves && operation.kind == Kind::Read {
+    let has_migrations =
+        options.faults.change.is_some() || options.has_early_clients || options.has_early_faults;
+    if is_fixed_count && has_migrations && operation.kind == Kind::Read {
         return 0;
     }
-    let may_miss = is_number && has_moves;
+    let may_miss = is_fixed_count && has_migrations;
     2 * operation.needed - usize::from(may_miss)
 }
 
@@ -144,5 +144,5 @@ fn must_intersect(world: &World, one: usize, other: usize) -> bool {
 
 /// Returns the operations on a key, in invocation order.
 fn operations_on(world: &World, key: usize) -> Vec<&Operation> {
-    world.ledger.operations.iter().filter(|it| it.key == key).collect()
+    world.history.operations.iter().filter(|it| it.key == key).collect()
 }

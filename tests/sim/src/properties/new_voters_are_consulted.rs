@@ -2,13 +2,14 @@
 
 use gridkv_cluster::topology::Topology;
 
-use super::watch::Watch;
+use super::monitor::Monitor;
 use crate::world::node_of;
 
-pub(super) fn new_voters_are_consulted(watch: &Watch, topology: &Topology) {
+pub(super) fn new_voters_are_consulted(monitor: &Monitor, topology: &Topology) {
     let voters = || topology.voters().filter_map(|node| topology.by_node(node));
-    let asked = voters().filter(|it| watch.voted.contains(&(topology.epoch, node_of(it.id()))));
+    let consulted =
+        voters().filter(|it| monitor.voted.contains(&(topology.epoch, node_of(it.id()))));
     // A sole voter sends the request to itself, bypassing the network.
-    let is_enough = asked.count().max(1) * 2 > voters().count();
-    assert!(is_enough, "a topology is decided without its voters: epoch {}", topology.epoch);
+    let is_majority = consulted.count().max(1) * 2 > voters().count();
+    assert!(is_majority, "a topology is decided without its voters: epoch {}", topology.epoch);
 }

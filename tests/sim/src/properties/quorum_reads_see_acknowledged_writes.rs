@@ -3,8 +3,8 @@
 
 use gridkv_cluster::Version;
 
-use super::{cleared, forgotten, is_kept, must_intersect, operations_on, reach};
-use crate::history::{Ending, Operation};
+use super::{cleared, must_intersect, must_survive, newest_collected, operations_on, reach};
+use crate::history::{OpOutcome, Operation};
 use crate::world::World;
 
 pub(super) fn quorum_reads_see_acknowledged_writes(world: &mut World) {
@@ -26,17 +26,17 @@ fn may_have_expired(world: &World, write: &Operation, read: &Operation) -> bool 
 
 /// Checks the reads that have this reach. Returns the number of reads checked.
 fn check(world: &World, operations: &[&Operation], read_reach: usize) -> u64 {
-    let forgotten = forgotten(world, operations);
+    let newest_collected = newest_collected(world, operations);
     let mut writes: Vec<(&Operation, Version)> = operations
         .iter()
         .filter(|it| must_intersect(world, reach(world, it), read_reach))
         .filter_map(|it| Some((*it, it.written()?)))
-        .filter(|(it, version)| *version > cleared(world) && is_kept(world, it, it.needed))
+        .filter(|(it, version)| *version > cleared(world) && must_survive(world, it, it.needed))
         .collect();
     writes.sort_by_key(|(it, _)| it.completed);
     let (mut next, mut newest, mut compared) = (0, None::<(&Operation, Version)>, 0);
     for read in operations {
-        let Ending::Found(found) = &read.ending else { continue };
+        let OpOutcome::Found(found) = &read.outcome else { continue };
         while let Some((write, version)) = writes.get(next)
             && write.completed.is_some_and(|at| at < read.invoked)
         {
@@ -58,8 +58,8 @@ fn check(world: &World, operations: &[&Operation], read_reach: usize) -> u64 {
             Some((version, Some(_))) => *version,
             // A rolled-back store may bring back an older tombstone, which is equivalent to the
             // collected one.
-            Some((version, None)) => forgotten.max(*version),
-            None => forgotten,
+            Some((version, None)) => newest_collected.max(*version),
+            None => newest_collected,
         };
         assert!(seen >= version, "a read sees less than was acknowledged:\n{write:?}\n{read:?}");
     }

@@ -7,36 +7,36 @@ use std::collections::BTreeSet;
 use gridkv_cluster::quorum::Level;
 use gridkv_cluster::wire::message::PeerRequestKind;
 
-use super::tap::Asked;
+use super::tap::TappedRequest;
 use crate::clients::token_of_key;
-use crate::history::{Ending, Kind};
+use crate::history::{Kind, OpOutcome};
 use crate::world::World;
 
 /// Checks an operation that has just completed on a coordinator whose topology has this `epoch`.
 pub(crate) fn quorums_count_only_valid_replies(world: &mut World, index: usize, epoch: u64) {
-    let (operation, watch) = (&world.ledger.operations[index], &world.watch);
-    let kind = match (operation.kind, &operation.ending) {
-        (Kind::Read, Ending::Found(_)) => PeerRequestKind::Read,
+    let (operation, monitor) = (&world.history.operations[index], &world.monitor);
+    let kind = match (operation.kind, &operation.outcome) {
+        (Kind::Read, OpOutcome::Found(_)) => PeerRequestKind::Read,
         // A write that has already expired when it starts is a delete, which goes through
         // consensus.
-        (Kind::Write, Ending::Acknowledged(_)) if operation.expires_at.is_none() => {
+        (Kind::Write, OpOutcome::Acknowledged(_)) if operation.expires_at.is_none() => {
             PeerRequestKind::Write
         }
         _ => return,
     };
-    if !world.trouble.is_on() || !matches!(operation.level, Level::Quorum | Level::All) {
+    if !world.injector.is_on() || !matches!(operation.level, Level::Quorum | Level::All) {
         return;
     }
-    let set = watch.placements[&epoch].set(token_of_key(operation.key));
-    let member = |node: usize| watch.topologies[&epoch].member(world.nodes[node].id(node));
-    let holds = |it: &&Asked| {
+    let set = monitor.placements[&epoch].set(token_of_key(operation.key));
+    let member = |node: usize| monitor.topologies[&epoch].member(world.nodes[node].id(node));
+    let is_valid = |it: &&TappedRequest| {
         let is_lost = it.run < world.nodes[it.replica].run
             && member(it.replica).is_some_and(|member| member.store > it.store);
-        let is_current = kind == PeerRequestKind::Write || it.ask.epoch >= set.since();
-        it.ask.kind == kind && it.at >= operation.invoked && is_current && !is_lost
+        let is_current = kind == PeerRequestKind::Write || it.request.epoch >= set.since();
+        it.request.kind == kind && it.at >= operation.invoked && is_current && !is_lost
     };
-    let answers = watch.tap.answered.get(&(operation.node, operation.key)).into_iter().flatten();
-    let mut replicas: BTreeSet<usize> = answers.filter(holds).map(|it| it.replica).collect();
+    let replies = monitor.tap.replied.get(&(operation.node, operation.key)).into_iter().flatten();
+    let mut replicas: BTreeSet<usize> = replies.filter(is_valid).map(|it| it.replica).collect();
     // Requests to the coordinator's own replica do not use a link, so the tap does not see them.
     if member(operation.node).is_some_and(|it| set.nodes().contains(&it.node())) {
         replicas.insert(operation.node);

@@ -6,12 +6,18 @@ use crate::world::World;
 
 pub(super) fn reachable_nodes_are_considered_alive(world: &World) -> Result<(), String> {
     for (node, process) in world.running() {
-        for (other, its) in world.running() {
-            let id = its.member.swim().members().next().expect("the first is the node itself").id;
-            let seen = process.member.swim().member(id);
-            let is_alive = seen.is_some_and(|it| it.state == State::Alive);
+        for (other, other_process) in world.running() {
+            let id = other_process
+                .member
+                .swim()
+                .members()
+                .next()
+                .expect("the first is the node itself")
+                .id;
+            let view = process.member.swim().member(id);
+            let is_alive = view.is_some_and(|it| it.state == State::Alive);
             if !is_alive && node != other {
-                return Err(format!("n{node} believes of n{other}: {seen:?}"));
+                return Err(format!("n{node} believes of n{other}: {view:?}"));
             }
         }
     }

@@ -3,24 +3,27 @@
 
 use std::collections::BTreeSet;
 
-use super::tap::Asked;
+use super::tap::TappedRequest;
 use crate::clients::token_of_key;
 use crate::world::World;
 
-pub(super) fn recovering_members_do_not_vote(world: &mut World, vote: &Asked) {
-    let (watch, node) = (&world.watch, vote.replica);
-    let Some(topology) = watch.topologies.get(&vote.installed) else { return };
+pub(super) fn recovering_members_do_not_vote(world: &mut World, vote: &TappedRequest) {
+    let (monitor, node) = (&world.monitor, vote.replica);
+    let Some(topology) = monitor.topologies.get(&vote.installed) else { return };
     let member = topology.member(world.nodes[node].id(node));
     let Some(member) = member.filter(|it| topology.recovering.contains(&it.node)) else { return };
-    let set = watch.placements[&vote.installed].set(token_of_key(vote.key));
-    if set.since() != vote.ask.epoch {
+    let set = monitor.placements[&vote.installed].set(token_of_key(vote.key));
+    if set.since() != vote.request.epoch {
         // The core's topology differed from its node's.
         return;
     }
     let peers =
         set.present().iter().filter(|it| it.0 != member.node && !topology.gone.contains(&it.0));
     let needed = peers.count().min(set.present().len().div_ceil(2));
-    let heard = watch.tap.compared.get(&(node, vote.store)).map_or(0, BTreeSet::len);
-    assert!(heard >= needed, "a member votes that is behind: it has heard {heard} peers: {vote:?}");
+    let synced_count = monitor.tap.compared.get(&(node, vote.store)).map_or(0, BTreeSet::len);
+    assert!(
+        synced_count >= needed,
+        "a member votes that is behind: it has heard {synced_count} peers: {vote:?}"
+    );
     world.report.count("checked: votes of members that heal");
 }

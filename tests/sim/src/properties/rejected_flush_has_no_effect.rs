@@ -3,16 +3,16 @@
 
 use gridkv_cluster::topology::Topology;
 
-use super::watch::Watch;
+use super::monitor::Monitor;
 
-pub(super) fn rejected_flush_has_no_effect(watch: &Watch, topology: &Topology) {
-    let before = watch.topologies.range(..topology.epoch).next_back();
+pub(super) fn rejected_flush_has_no_effect(monitor: &Monitor, topology: &Topology) {
+    let previous = monitor.topologies.range(..topology.epoch).next_back();
     let cleared = topology.cleared();
-    let is_known = watch.topologies.contains_key(&topology.epoch);
-    if is_known || before.is_none_or(|(_, before)| before.cleared() >= cleared) {
+    let is_known = monitor.topologies.contains_key(&topology.epoch);
+    if is_known || previous.is_none_or(|(_, previous)| previous.cleared() >= cleared) {
         return;
     }
-    let mut flushes = watch.flushes.iter();
-    let was_asked = flushes.any(|it| it.may_have_led_to(cleared.node, topology.epoch));
-    assert!(was_asked, "epoch {} has a flush that was refused: {cleared}", topology.epoch);
+    let mut flushes = monitor.flushes.iter();
+    let was_requested = flushes.any(|it| it.may_have_caused(cleared.node, topology.epoch));
+    assert!(was_requested, "epoch {} has a flush that was refused: {cleared}", topology.epoch);
 }

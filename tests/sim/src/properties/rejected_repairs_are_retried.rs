@@ -1,21 +1,27 @@
 //! A peer that rejects a catch-up write is still tracked as lagging, so the write is sent again.
 
-use super::tap::Asked;
+use super::tap::TappedRequest;
 use crate::clients::token_of_key;
 use crate::world::{World, node_of};
 
-pub(super) fn rejected_repairs_are_retried(world: &mut World, coordinator: usize, copy: &Asked) {
+pub(super) fn rejected_repairs_are_retried(
+    world: &mut World,
+    coordinator: usize,
+    repair: &TappedRequest,
+) {
     let Some(process) = &world.nodes[coordinator].process else { return };
     let Some((topology, placement)) = process.topology().zip(process.placement()) else { return };
-    let Some(peer) = topology.member(world.nodes[copy.replica].id(copy.replica)) else { return };
-    let set = placement.set(token_of_key(copy.key));
+    let Some(peer) = topology.member(world.nodes[repair.replica].id(repair.replica)) else {
+        return;
+    };
+    let set = placement.set(token_of_key(repair.key));
     // Otherwise the write may have been addressed to a node that is no longer a replica.
-    if set.since() == copy.ask.epoch && set.nodes().contains(&peer.node()) {
+    if set.since() == repair.request.epoch && set.nodes().contains(&peer.node()) {
         // Simulated links connect machines, so the write may be for a member that used this machine
         // earlier (seed 0x18e30).
         let mut lagging = process.lags().filter_map(|(node, _)| topology.by_node(node));
-        let lags = lagging.any(|member| node_of(member.id()) == copy.replica);
-        assert!(lags, "a refused copy counts as delivered: {copy:?}");
+        let lags = lagging.any(|member| node_of(member.id()) == repair.replica);
+        assert!(lags, "a refused copy counts as delivered: {repair:?}");
         world.report.count("checked: rejected repairs");
     }
 }

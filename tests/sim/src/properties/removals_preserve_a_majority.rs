@@ -3,14 +3,14 @@
 
 use gridkv_cluster::topology::Topology;
 
-use super::watch::Watch;
+use super::monitor::Monitor;
 
-pub(super) fn removals_preserve_a_majority(watch: &Watch, topology: &Topology) {
-    let Some(before) = watch.topologies.get(&(topology.epoch - 1)) else { return };
-    let Some(removed) = topology.gone.iter().find(|node| !before.gone.contains(node)) else {
+pub(super) fn removals_preserve_a_majority(monitor: &Monitor, topology: &Topology) {
+    let Some(previous) = monitor.topologies.get(&(topology.epoch - 1)) else { return };
+    let Some(removed) = topology.gone.iter().find(|node| !previous.gone.contains(node)) else {
         return;
     };
-    for run in before.slots.iter().filter(|run| run.present.contains(removed)) {
+    for run in previous.slots.iter().filter(|run| run.present.contains(removed)) {
         let gone_count = run.present.iter().filter(|node| topology.gone.contains(node)).count();
         assert!(gone_count * 2 <= run.present.len(), "most replicas are lost: {run:?}");
     }

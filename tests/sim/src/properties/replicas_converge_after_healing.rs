@@ -20,7 +20,7 @@ pub(super) fn replicas_converge_after_healing(world: &mut World) {
 }
 
 /// Checks the replicas after a full anti-entropy round and before the final reads.
-pub(crate) fn replicas_are_equal_unread(world: &mut World) {
+pub(crate) fn replicas_match_before_reads(world: &mut World) {
     let checked = (0..world.options.key_count).filter(|key| compare(world, *key)).count();
     world.report.add("checked: keys that are equal unread", checked as u64);
 }
@@ -32,16 +32,16 @@ fn compare(world: &mut World, key: usize) -> bool {
     if world.serving(key) < usize::from(world.options.replica_count) {
         return false;
     }
-    if world.is_only_copy_damaged() {
+    if world.is_only_replica_damaged() {
         return false;
     }
     let mut replica_records = replica_records(world, &placement, key);
     let collected = super::collected(world);
     // One replica may have collected a tombstone that another still has.
-    let dead = replica_records
+    let tombstones = replica_records
         .iter_mut()
         .filter(|(_, version, value)| value.is_none() && *version <= collected);
-    dead.for_each(|(_, version, _)| *version = Version::ZERO);
+    tombstones.for_each(|(_, version, _)| *version = Version::ZERO);
     // Other replicas reject a version from a clock that was far ahead until their own clocks reach
     // it.
     let bound = world.node_now(0).wall + world.options.drift_max;
@@ -49,7 +49,9 @@ fn compare(world: &mut World, key: usize) -> bool {
         return false;
     }
     let (_, version, value) = replica_records.first().expect("it has replicas");
-    let is_same = replica_records.iter().all(|(_, its, one)| its == version && one == value);
+    let is_same = replica_records
+        .iter()
+        .all(|(_, other_version, other_value)| other_version == version && other_value == value);
     assert!(
         is_same,
         "the replicas of key-{key} differ: {:?}",
@@ -68,7 +70,7 @@ fn replica_records(
     key: usize,
 ) -> Vec<(usize, Version, Value)> {
     // A time by which every expiry has passed on all nodes.
-    let late = world.node_now(0).wall + Duration::from_secs(100);
+    let horizon = world.node_now(0).wall + Duration::from_secs(100);
     let name = key_of(key);
     let token = crate::token_of(&name);
     let mut replica_records = Vec::new();
@@ -86,7 +88,7 @@ fn replica_records(
         let (version, value) = match storage.accepted(token, &name) {
             Accepted::Nothing => (Version::ZERO, None),
             // One replica may have freed a value that another still has.
-            Accepted::Value(record) if record.expires_at.is_some_and(|at| at <= late) => {
+            Accepted::Value(record) if record.expires_at.is_some_and(|at| at <= horizon) => {
                 (record.version, None)
             }
             Accepted::Value(record) => (record.version, Some(record.value.to_vec())),

@@ -1,7 +1,7 @@
 //! A cluster-wide scan returns no key twice. It returns every key that a majority acknowledged
 //! before the scan started and that cannot have been removed before the scan completed.
 
-use super::{cleared, is_kept, operations_on};
+use super::{cleared, must_survive, operations_on};
 use crate::clients::key_of;
 use crate::history::{Kind, Operation};
 use crate::scans::Scan;
@@ -12,7 +12,7 @@ pub(super) fn scans_return_every_stable_key(world: &mut World) {
     for key in 0..world.options.key_count {
         let (name, operations) = (key_of(key), operations_on(world, key));
         for scan in &key_scans {
-            let count = scan.shown.iter().filter(|it| it.key == name).count();
+            let count = scan.returned.iter().filter(|it| it.key == name).count();
             let is_stable = is_stable(world, &operations, scan);
             assert!(
                 count == 1 || (count == 0 && !is_stable),
@@ -27,21 +27,24 @@ pub(super) fn scans_return_every_stable_key(world: &mut World) {
 /// Returns `true` if the key must have existed throughout the scan.
 fn is_stable(world: &World, operations: &[&Operation], scan: &Scan) -> bool {
     let majority = usize::from(world.options.replica_count) / 2 + 1;
-    let is_before =
-        |it: &&&Operation| it.completed.is_some_and(|at| at < scan.begun) && it.needed >= majority;
+    let is_before = |it: &&&Operation| {
+        it.completed.is_some_and(|at| at < scan.started_at) && it.needed >= majority
+    };
     let newest = operations.iter().filter(is_before).max_by_key(|it| it.written());
     let Some((write, version)) = newest.and_then(|it| Some((it, it.written()?))) else {
         return false;
     };
     let may_remove = |it: &&Operation| {
-        let is_newer = it.written().map_or_else(|| it.is_uncertain(), |its| its >= version);
+        let is_newer = it
+            .written()
+            .map_or_else(|| it.is_uncertain(), |written_version| written_version >= version);
         // A read-modify-write preserves the existing expiry time.
-        it.invoked < scan.ended
+        it.invoked < scan.completed_at
             && it.may_have_written()
-            && (it.may_expire_by(scan.ended + world.options.drift_max)
+            && (it.may_expire_by(scan.completed_at + world.options.drift_max)
                 || (it.kind == Kind::Delete && is_newer))
     };
     version > cleared(world)
         && !operations.iter().any(may_remove)
-        && is_kept(world, write, write.needed)
+        && must_survive(world, write, write.needed)
 }

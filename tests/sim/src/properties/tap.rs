@@ -19,8 +19,8 @@ use crate::world::World;
 
 /// A request for a key, and the state of the replica when the request arrived.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asked {
-    pub(super) ask: PeerRequest,
+pub(super) struct TappedRequest {
+    pub(super) request: PeerRequest,
     pub(super) key: usize,
     pub(super) version: Version,
     pub(super) at: Instant,
@@ -34,17 +34,17 @@ pub(super) struct Asked {
 /// The requests and replies observed so far.
 #[derive(Default)]
 pub(crate) struct Tap {
-    asked: BTreeMap<(Port, Port, RequestId), Asked>,
+    tapped: BTreeMap<(Port, Port, RequestId), TappedRequest>,
     /// Reads and writes that replicas have replied to, by coordinator and key.
-    pub(super) answered: BTreeMap<(usize, usize), Vec<Asked>>,
+    pub(super) replied: BTreeMap<(usize, usize), Vec<TappedRequest>>,
     /// The newest acknowledged write, by replica and key.
-    pub(super) confirmed: BTreeMap<(usize, usize), Asked>,
+    pub(super) confirmed: BTreeMap<(usize, usize), TappedRequest>,
     /// The latest promise of each replica.
-    pub(super) promised: BTreeMap<usize, Asked>,
+    pub(super) promised: BTreeMap<usize, TappedRequest>,
     /// The newest version sent, by replica and key.
     newest: BTreeMap<(usize, usize), Version>,
     /// Catch-up writes that a peer rejects in the current frame.
-    refused: Vec<Asked>,
+    refused: Vec<TappedRequest>,
     /// The peers that have replied to an anti-entropy request, by node and store.
     pub(super) compared: BTreeMap<(usize, u64), BTreeSet<usize>>,
 }
@@ -52,27 +52,35 @@ pub(crate) struct Tap {
 impl World {
     /// Records the messages of a frame that is about to be delivered.
     pub(crate) fn tap(&mut self, ends: (Port, Port), messages: &[u8]) {
-        if !self.trouble.is_on() {
+        if !self.injector.is_on() {
             return;
         }
         for message in message::read(messages).flatten() {
             match message {
-                Message::PeerRequest(ask, mutation) => self.tap_request(ends, ask, &mutation),
+                Message::PeerRequest(request, mutation) => {
+                    self.tap_request(ends, request, &mutation)
+                }
                 Message::Reply(reply, _) => self.tap_reply(ends, reply),
             }
         }
     }
 
-    fn tap_request(&mut self, (from, to): (Port, Port), ask: PeerRequest, mutation: &Mutation<'_>) {
+    fn tap_request(
+        &mut self,
+        (from, to): (Port, Port),
+        request: PeerRequest,
+        mutation: &Mutation<'_>,
+    ) {
         let Some(key) = number_of(mutation.key) else { return };
-        let ask = PeerRequest { kind: ask.kind.base_kind(), ..ask };
+        let request = PeerRequest { kind: request.kind.base_kind(), ..request };
         let (replica, version, node) = (to.0, mutation.version, &self.nodes[to.0]);
         let topology = node.process.as_ref().and_then(|process| process.topology());
         let (run, store, installed) = (node.run, node.store, topology.map_or(0, |it| it.epoch));
-        let asked = Asked { ask, key, version, at: self.now, replica, run, store, installed };
-        self.watch.tap.asked.insert((from, to, ask.request), asked);
-        if ask.kind == PeerRequestKind::Write {
-            let newest = self.watch.tap.newest.entry((replica, key)).or_default();
+        let tapped =
+            TappedRequest { request, key, version, at: self.now, replica, run, store, installed };
+        self.monitor.tap.tapped.insert((from, to, request.request), tapped);
+        if request.kind == PeerRequestKind::Write {
+            let newest = self.monitor.tap.newest.entry((replica, key)).or_default();
             *newest = version.max(*newest);
             if version < *newest {
                 self.aim_power_cut(replica);
@@ -81,38 +89,38 @@ impl World {
     }
 
     fn tap_reply(&mut self, (from, to): (Port, Port), reply: Reply) {
-        let tap = &mut self.watch.tap;
+        let tap = &mut self.monitor.tap;
         if matches!(reply.kind, ReplyKind::Compared { .. }) {
             tap.compared.entry((from.0, self.nodes[from.0].store)).or_default().insert(to.0);
         }
-        let Some(asked) = tap.asked.get(&(from, to, reply.request)).copied() else { return };
+        let Some(tapped) = tap.tapped.get(&(from, to, reply.request)).copied() else { return };
         if matches!(reply.kind, ReplyKind::Written { .. } | ReplyKind::Found { .. }) {
-            tap.answered.entry((from.0, asked.key)).or_default().push(asked);
+            tap.replied.entry((from.0, tapped.key)).or_default().push(tapped);
         }
         if matches!(reply.kind, ReplyKind::Written { .. } | ReplyKind::Accepted) {
-            let known = tap.confirmed.entry((asked.replica, asked.key)).or_insert(asked);
-            if known.version < asked.version {
-                *known = asked;
+            let latest = tap.confirmed.entry((tapped.replica, tapped.key)).or_insert(tapped);
+            if latest.version < tapped.version {
+                *latest = tapped;
             }
         }
         if matches!(reply.kind, ReplyKind::Promised { .. } | ReplyKind::PromisedBrief { .. }) {
-            tap.promised.insert(asked.replica, asked);
+            tap.promised.insert(tapped.replica, tapped);
         }
         match reply.kind {
             ReplyKind::Found { .. }
             | ReplyKind::Promised { .. }
             | ReplyKind::PromisedBrief { .. }
             | ReplyKind::Accepted => {
-                recovering_members_do_not_vote(self, &asked);
+                recovering_members_do_not_vote(self, &tapped);
             }
             // Exclude the repair of a lease holder. It has a different attempt number and is sent
             // only once.
             ReplyKind::Refused { .. }
-                if asked.ask.kind == PeerRequestKind::Repair
+                if tapped.request.kind == PeerRequestKind::Repair
                     && reply.request != 0
                     && op_of(reply.request).1 == 0 =>
             {
-                self.watch.tap.refused.push(asked);
+                self.monitor.tap.refused.push(tapped);
             }
             _ => {}
         }
@@ -120,8 +128,8 @@ impl World {
 
     /// Checks the coordinator's state after it has processed the last tapped frame.
     pub(crate) fn end_tap(&mut self, coordinator: usize) {
-        for asked in std::mem::take(&mut self.watch.tap.refused) {
-            rejected_repairs_are_retried(self, coordinator, &asked);
+        for tapped in std::mem::take(&mut self.monitor.tap.refused) {
+            rejected_repairs_are_retried(self, coordinator, &tapped);
         }
     }
 }

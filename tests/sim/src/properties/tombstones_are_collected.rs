@@ -12,16 +12,16 @@ pub(crate) fn tombstones_are_collected(world: &mut World) {
     if world.options.faults.wild_jump.is_some() {
         return;
     }
-    let before = dead_count(world);
-    let is_done = world.run_until(COLLECTION_TIMEOUT, |world| dead_count(world) == 0);
+    let initial_count = tombstone_count(world);
+    let is_done = world.run_until(COLLECTION_TIMEOUT, |world| tombstone_count(world) == 0);
     if !is_done {
         let topologies = world.running().filter_map(|(_, process)| process.topology());
         let collection = topologies.map(|it| &it.collection).max_by_key(|it| it.round);
-        panic!("{} deletions are kept: {collection:?}", dead_count(world));
+        panic!("{} deletions are kept: {collection:?}", tombstone_count(world));
     }
-    world.report.add("checked: deletions that are forgotten", before);
+    world.report.add("checked: deletions that are forgotten", initial_count);
 }
 
-fn dead_count(world: &World) -> u64 {
-    world.running().map(|(_, process)| process.dead_count()).sum()
+fn tombstone_count(world: &World) -> u64 {
+    world.running().map(|(_, process)| process.tombstone_count()).sum()
 }

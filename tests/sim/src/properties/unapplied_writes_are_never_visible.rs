@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::operations_on;
-use crate::history::{Ending, Operation};
+use crate::history::{OpOutcome, Operation};
 use crate::world::World;
 
 pub(super) fn unapplied_writes_are_never_visible(world: &mut World) {
@@ -13,12 +13,12 @@ pub(super) fn unapplied_writes_are_never_visible(world: &mut World) {
         let operations = operations_on(world, key);
         let refused = operations
             .iter()
-            .filter(|it| it.ending == Ending::NotApplied && !it.value.is_empty())
+            .filter(|it| it.outcome == OpOutcome::NotApplied && !it.value.is_empty())
             .map(|it| it.value.strip_suffix(b",").unwrap_or(&it.value));
         let refused: BTreeSet<&[u8]> = refused.collect();
         checked += refused.len() as u64;
         for operation in &operations {
-            let mut parts = seen(operation).split(|byte| *byte == b',');
+            let mut parts = observed_value(operation).split(|byte| *byte == b',');
             let found = parts.find(|part| refused.contains(part)).map(String::from_utf8_lossy);
             assert_eq!(found, None, "it was not applied, and was seen: {operation:?}");
         }
@@ -27,12 +27,12 @@ pub(super) fn unapplied_writes_are_never_visible(world: &mut World) {
 }
 
 /// Returns the value that an operation observed, or an empty slice if it observed none.
-fn seen(operation: &Operation) -> &[u8] {
-    let value = match &operation.ending {
-        Ending::Found(Some((_, value))) => value.as_ref(),
+fn observed_value(operation: &Operation) -> &[u8] {
+    let value = match &operation.outcome {
+        OpOutcome::Found(Some((_, value))) => value.as_ref(),
         // The other commands in the same round were not applied either, and this one may have seen
         // their values.
-        Ending::NotApplied => None,
+        OpOutcome::NotApplied => None,
         _ => operation.before.as_ref().and_then(|it| it.exactly()?.as_ref()),
     };
     value.map_or(&[], |value| value)

@@ -51,7 +51,7 @@ impl Connection {
     pub(super) fn open(shared: &SharedNode) -> Self {
         let node = &mut *shared.borrow_mut();
         node.sockets.push(Socket::default());
-        node.answered_at = node.iteration_count;
+        node.last_reply_at = node.iteration_count;
         Self { node: Rc::clone(shared), core: node.any_core(), id: node.sockets.len() as u64 - 1 }
     }
 
@@ -141,11 +141,11 @@ impl Connection {
     pub(super) async fn list(&self, line: &str) -> Result<Value, Error> {
         let mut listing = Listing::parse(&self.parse(line).words(), usize::MAX).expect(line);
         while let Some(NextStep { from, budget, pattern }) = listing.poll_step(Some) {
-            let (job, answer) = job::step(move |shards| {
+            let (job, job_result) = job::step(move |shards| {
                 scan::by_token(shards, from, budget, |key| pattern.matches(key))
             });
             let core = self.node().options.layout.core_of(from);
-            listing.on_step(self.call(core, job, answer).await?, budget).expect(line);
+            listing.on_step(self.call(core, job, job_result).await?, budget).expect(line);
         }
         let reply = parse_reply(&listing.into_reply().concat()).expect("replies are RESP");
         Ok(reply.expect("a reply is whole").0)
@@ -165,10 +165,10 @@ impl Connection {
         &self,
         core: usize,
         job: Box<dyn Job>,
-        answer: JobResult<T>,
+        job_result: JobResult<T>,
     ) -> Result<T, Error> {
         self.node().mailboxes[core][self.core].push_back(Envelope::Job(job));
-        answer.await.map_err(|_| Error::Interrupted)?
+        job_result.await.map_err(|_| Error::Interrupted)?
     }
 
     /// Starts a request. `begin` either writes the reply and returns the durability point that it
@@ -179,13 +179,13 @@ impl Connection {
     ) {
         let (node, mut out) = (&mut *self.node(), Vec::new());
         let sequence = node.socket(self.id).replies.next_sequence();
-        let before = node.socket(self.id).replies.buffer().len();
+        let offset = node.socket(self.id).replies.buffer().len();
         let done = begin(node, ReplySlot { connection: self.id, sequence }, &mut out);
         let replies = &mut node.socket(self.id).replies;
         replies.buffer().extend(out);
         match done {
             None => assert_eq!(replies.wait(Gather::One, PROTOCOL, 1, false, ()), sequence),
-            Some(Some(hold)) => replies.hold(before, hold, ()),
+            Some(Some(hold)) => replies.hold(offset, hold, ()),
             Some(None) => {}
         }
     }
@@ -218,7 +218,7 @@ impl Connection {
         let found =
             poll_fn(|_| condition(&mut self.node()).map_or(Poll::Pending, Poll::Ready)).await;
         let node = &mut *self.node();
-        node.answered_at = node.iteration_count;
+        node.last_reply_at = node.iteration_count;
         found
     }
 }

@@ -108,8 +108,8 @@ impl Connections<usize> for Queues<'_> {
     }
 
     fn shared_backlogs(&mut self) -> Vec<(usize, SharedBacklog)> {
-        let own = self.1.0.iter().enumerate().filter(|(_, it)| it.core == self.0);
-        own.filter_map(|(id, it)| Some((id, it.replies.shared_backlog()?))).collect()
+        let on_core = self.1.0.iter().enumerate().filter(|(_, it)| it.core == self.0);
+        on_core.filter_map(|(id, it)| Some((id, it.replies.shared_backlog()?))).collect()
     }
 }
 
@@ -137,14 +137,14 @@ impl Subscriber {
     /// The reference model: returns the frames that this subscriber should receive for a message.
     fn frames(&self, (kind, channel): (TopicKind, &str), payload: &[u8]) -> Vec<u8> {
         let mut out = Vec::new();
-        for &(its_kind, name) in &self.topics {
-            let head: &[&str] = match (its_kind, kind) {
+        for &(topic_kind, name) in &self.topics {
+            let head: &[&str] = match (topic_kind, kind) {
                 (TopicKind::Pattern, TopicKind::Channel)
                     if channel.starts_with(name.trim_end_matches('*')) =>
                 {
                     &["pmessage", name, channel]
                 }
-                _ if (its_kind, name) != (kind, channel) => continue,
+                _ if (topic_kind, name) != (kind, channel) => continue,
                 (TopicKind::Shard, _) => &["smessage", channel],
                 _ => &["message", channel],
             };
@@ -157,11 +157,12 @@ impl Subscriber {
     }
 
     fn read(&mut self, piece_bytes: usize) {
-        let mut left = if self.disconnect == Some(Disconnect::Backlog) { 0 } else { self.speed };
-        while left > 0 && self.replies.has_output() {
+        let mut remaining =
+            if self.disconnect == Some(Disconnect::Backlog) { 0 } else { self.speed };
+        while remaining > 0 && self.replies.has_output() {
             self.replies.fill_output(|| piece_bytes);
             let output = self.replies.take_output(|_| HoldState::Durable, |(), _| {});
-            left = left.saturating_sub(output.len());
+            remaining = remaining.saturating_sub(output.len());
             self.received.extend(output);
         }
     }
@@ -200,10 +201,11 @@ impl World {
 
     fn subscribe(&mut self, id: usize, kind: TopicKind, name: &str) {
         let owner = ClientMemory::default().owner(None, usize::MAX);
-        let applicant = SubscribingClient { client: id as u64, connection: id, user: None, owner };
+        let subscriber_client =
+            SubscribingClient { client: id as u64, connection: id, user: None, owner };
         let subscriptions = &mut self.cores[self.subscribers.0[id].core].fanout.subscriptions;
         subscriptions
-            .subscribe(Instant::ZERO, &applicant, kind, name.as_bytes())
+            .subscribe(Instant::ZERO, &subscriber_client, kind, name.as_bytes())
             .expect("it is within the limits");
     }
 
@@ -231,7 +233,7 @@ impl World {
     fn publish(&mut self, number: usize, report: &mut Report) {
         let Core { router, flooder, bystander, .. } = &self.cores[number];
         let waits = [(*flooder, Intent::MayPublish), (*bystander, Intent::Publishes)]
-            .map(|(who, intent)| router.must_wait(who, intent));
+            .map(|(publisher, intent)| router.must_wait(publisher, intent));
         let (mut flood, mut quiet, is_from_peer) = (Vec::new(), Vec::new(), self.rng.u8(..4) == 0);
         report.add("pub/sub: throttled publishers", waits[0].into());
         if is_from_peer || !waits[0] {
@@ -311,7 +313,7 @@ pub(super) fn run(seed: u64, report: &mut Report) {
             world.tick(number);
         }
     }
-    let mut ends = BTreeMap::<String, u64>::new();
+    let mut outcomes = BTreeMap::<String, u64>::new();
     for subscriber in &mut world.subscribers.0 {
         subscriber.speed = usize::MAX;
         subscriber.read(PAYLOAD_BYTES_MAX);
@@ -321,12 +323,14 @@ pub(super) fn run(seed: u64, report: &mut Report) {
             is_complete || subscriber.disconnect.is_some(),
             "a subscriber silently misses messages"
         );
-        *ends
+        *outcomes
             .entry(
                 subscriber.disconnect.map_or_else(|| "complete".to_owned(), |it| format!("{it:?}")),
             )
             .or_default() += 1;
     }
-    ends.iter().for_each(|(end, count)| report.add(&format!("pub/sub: subscribers {end}"), *count));
+    outcomes
+        .iter()
+        .for_each(|(end, count)| report.add(&format!("pub/sub: subscribers {end}"), *count));
     assert!(world.cores.iter().all(|core| core.fanout.shared_bytes() == 0), "shared frames leak");
 }

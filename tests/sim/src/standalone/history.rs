@@ -44,9 +44,9 @@ pub(super) struct Entry {
     pub(super) keys: Vec<String>,
     pub(super) action: Action,
     pub(super) verdict: Verdict,
-    pub(super) begun_at: u64,
+    pub(super) started_at: u64,
     /// [`NEVER`] unless the operation was acknowledged or rejected.
-    pub(super) ended_at: u64,
+    pub(super) completed_at: u64,
 }
 
 impl Entry {
@@ -56,7 +56,7 @@ impl Entry {
 
     /// Returns `true` if this operation was acknowledged before `other` started.
     pub(super) fn precedes(&self, other: &Self) -> bool {
-        self.verdict == Verdict::Acknowledged && self.ended_at < other.begun_at
+        self.verdict == Verdict::Acknowledged && self.completed_at < other.started_at
     }
 
     /// Returns the keys that the operation read, with their values.
@@ -92,8 +92,8 @@ impl History {
             keys,
             action,
             verdict,
-            begun_at: self.now,
-            ended_at: NEVER,
+            started_at: self.now,
+            completed_at: NEVER,
         });
         number
     }
@@ -101,7 +101,7 @@ impl History {
     pub(super) fn end(&mut self, number: usize, verdict: Verdict) {
         self.now += 1;
         let entry = &mut self.entries[number];
-        (entry.verdict, entry.ended_at) =
+        (entry.verdict, entry.completed_at) =
             (verdict, if verdict == Verdict::Unknown { NEVER } else { self.now });
     }
 
@@ -114,7 +114,7 @@ impl History {
     /// Returns the operations that may have removed a key before `read` completed.
     pub(super) fn removals(&self, key: &String, read: &Entry) -> impl Iterator<Item = &Entry> {
         let removes = |it: &&Entry| matches!(it.action, Action::Remove | Action::AppendExpiring);
-        let earlier = self.entries.iter().take_while(|it| it.begun_at < read.ended_at);
+        let earlier = self.entries.iter().take_while(|it| it.started_at < read.completed_at);
         earlier.filter(removes).filter(|it| it.verdict != Verdict::Refused && it.has(key))
     }
 
@@ -126,14 +126,14 @@ impl History {
     ) -> impl Iterator<Item = &Entry> {
         let ends = self
             .removals(key, read)
-            .map(|it| if it.action == Action::Remove { it.ended_at } else { NEVER });
+            .map(|it| if it.action == Action::Remove { it.completed_at } else { NEVER });
         let since = if self.evicts { NEVER } else { ends.max().unwrap_or(0) };
-        let later = self.entries[..read.number].iter().filter(move |it| it.begun_at > since);
+        let later = self.entries[..read.number].iter().filter(move |it| it.started_at > since);
         later.filter(|it| it.action == Action::Append && it.has(key))
     }
 
     pub(super) fn hash(&self) -> u64 {
-        let times = self.entries.iter().flat_map(|entry| entry.ended_at.to_le_bytes());
+        let times = self.entries.iter().flat_map(|entry| entry.completed_at.to_le_bytes());
         xxh3_64(&times.collect::<Vec<u8>>())
     }
 }

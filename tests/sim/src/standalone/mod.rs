@@ -28,7 +28,7 @@ use std::task::{Context, Waker};
 use self::connection::Connection;
 use self::node::{Node, NodeOptions};
 use crate::report::Report;
-use crate::{Done, Failure, say, text_of};
+use crate::{Failure, RunSummary, eprint_line, panic_message};
 
 type SharedNode = Rc<RefCell<Node>>;
 
@@ -37,24 +37,24 @@ type SharedNode = Rc<RefCell<Node>>;
 /// # Errors
 ///
 /// Returns a [`Failure`] if a property is violated.
-pub fn run(seed: u64) -> Result<Done, Failure> {
+pub fn run(seed: u64) -> Result<RunSummary, Failure> {
     let options = NodeOptions::of(seed);
     catch_unwind(AssertUnwindSafe(|| simulate(seed, options))).map_err(|panic| {
-        let reason = text_of(&*panic);
-        let again = format!("cargo run --release -p gridkv-sim -- --standalone --seed {seed:#x}");
-        say(&format!("seed {seed:#018x} failed: {reason}\n{options:?}\n    {again}"));
+        let reason = panic_message(&*panic);
+        let command = format!("cargo run --release -p gridkv-sim -- --standalone --seed {seed:#x}");
+        eprint_line(&format!("seed {seed:#018x} failed: {reason}\n{options:?}\n    {command}"));
         Failure { seed, reason }
     })
 }
 
-fn simulate(seed: u64, options: NodeOptions) -> Done {
+fn simulate(seed: u64, options: NodeOptions) -> RunSummary {
     let node = &Rc::new(RefCell::new(Node::new(options)));
     serve(node, 1, workload::load);
     // Restart so that the records on disk are no longer cached.
     node.borrow_mut().restart();
     properties::work_is_bounded(node);
-    for _ in 0..options.life_count {
-        node.borrow_mut().begin_faults();
+    for _ in 0..options.lifetime_count {
+        node.borrow_mut().start_faults();
         serve(node, options.client_count, workload::client);
         node.borrow_mut().restart();
         serve(node, 1, workload::read_all);
@@ -62,7 +62,7 @@ fn simulate(seed: u64, options: NodeOptions) -> Done {
     let node = &mut *node.borrow_mut();
     properties::check(&node.history, &mut node.report);
     fanout::run(seed, &mut node.report);
-    Done { hash: node.history.hash(), report: std::mem::take(&mut node.report) }
+    RunSummary { hash: node.history.hash(), report: std::mem::take(&mut node.report) }
 }
 
 /// Runs the node until all clients have finished or the node has crashed.
@@ -111,7 +111,7 @@ pub fn assert_coverage(report: &Report, seed_count: u64) {
         "checked: scans",
         "checked: snapshots",
     ];
-    for what in [&events[..], &errors, &checks].concat() {
-        assert!(report.get(what) >= seed_count / 100, "too few {what}:\n{report}");
+    for name in [&events[..], &errors, &checks].concat() {
+        assert!(report.get(name) >= seed_count / 100, "too few {name}:\n{report}");
     }
 }

@@ -38,7 +38,7 @@ pub(super) struct NodeOptions {
     pub(super) has_flushes: bool,
     has_disk_faults: bool,
     /// Number of process lifetimes with faults enabled.
-    pub(super) life_count: usize,
+    pub(super) lifetime_count: usize,
     pub(super) client_count: usize,
     pub(super) group_count: usize,
     /// Number of write-once keys.
@@ -64,7 +64,7 @@ impl NodeOptions {
             has_expiry: rng.u8(..3) == 0,
             has_flushes: rng.u8(..3) == 0,
             has_disk_faults: has_disks && rng.bool(),
-            life_count: if has_disks { rng.usize(1..=3) } else { 1 },
+            lifetime_count: if has_disks { rng.usize(1..=3) } else { 1 },
             client_count: rng.usize(2..=8),
             group_count: rng.usize(1..=4),
             filler_count: [10, 60, 300][rng.usize(..3)],
@@ -106,7 +106,7 @@ pub(super) struct Node {
     pub(super) iteration_count: u64,
     pub(super) mail_count: u64,
     /// The iteration in which a client last received a reply.
-    pub(super) answered_at: u64,
+    pub(super) last_reply_at: u64,
     pub(super) has_faults: bool,
     pub(super) is_in_snapshot: bool,
     pub(super) rng: Rng,
@@ -128,7 +128,7 @@ impl Node {
             now: Now::new(Instant::ZERO, WallTime::from_millis(1_700_000_000_000)),
             iteration_count: 0,
             mail_count: 0,
-            answered_at: 0,
+            last_reply_at: 0,
             has_faults: false,
             is_in_snapshot: false,
             rng,
@@ -202,7 +202,7 @@ impl Node {
         }
     }
 
-    pub(super) fn begin_faults(&mut self) {
+    pub(super) fn start_faults(&mut self) {
         self.has_faults = true;
         let shards = self.cores.iter_mut().flatten().flat_map(|core| core.shards.iter_mut());
         for shard in shards.filter(|_| self.options.evicts) {
@@ -244,17 +244,17 @@ impl Node {
         core.effort().add(spent);
         for from in 0..self.cores.len() {
             while self.rng.u8(..4) > 0
-                && let Some(letter) = self.mailboxes[id][from].pop_front()
+                && let Some(envelope) = self.mailboxes[id][from].pop_front()
             {
-                self.deliver(from, id, letter);
+                self.deliver(from, id, envelope);
             }
         }
         Some(id)
     }
 
-    fn deliver(&mut self, from: usize, to: usize, letter: Envelope) {
+    fn deliver(&mut self, from: usize, to: usize, envelope: Envelope) {
         let core = self.core(to);
-        match letter {
+        match envelope {
             Envelope::Job(job) => core.start(job),
             Envelope::Stopped => core.on_stopped(from),
             Envelope::Mail(Mail::Steps(steps)) => core.take_steps(steps),
@@ -320,7 +320,7 @@ impl Node {
     fn draw_fault(&mut self) -> Option<()> {
         match self.rng.u32(..20_000) {
             // Stopping a core would resolve a deadlock before it is detected.
-            0..6 if self.iteration_count > self.answered_at + 500 => {}
+            0..6 if self.iteration_count > self.last_reply_at + 500 => {}
             0..4 if self.options.has_disks => {
                 self.report.count("crashes");
                 return None;

@@ -44,7 +44,7 @@ pub(super) fn filler_value(number: usize) -> String {
     format!("{number:0200}")
 }
 
-fn each(keys: &[String], line: impl Fn(&str) -> String) -> Vec<String> {
+fn line_per_key(keys: &[String], line: impl Fn(&str) -> String) -> Vec<String> {
     keys.iter().map(|key| line(key)).collect()
 }
 
@@ -96,7 +96,7 @@ pub(super) async fn client(client: Connection) {
         client.read_shared(keys);
         match client.draw(100) {
             0..25 => client.append(keys).await,
-            25..45 => client.one_by_one(keys).await,
+            25..45 => client.single_key_pipeline(keys).await,
             45..52 => client.append_watched(keys).await,
             52..57 => client.append_in_closure(&keys[client.draw(keys.len())]).await,
             57..65 => client.rename().await,
@@ -159,7 +159,7 @@ impl Connection {
         self.node().history.end(number, verdict);
     }
 
-    fn end_read(&self, number: usize, reply: &Value) -> Option<Vec<List>> {
+    fn complete_read(&self, number: usize, reply: &Value) -> Option<Vec<List>> {
         lists_in(reply)
             .inspect(|lists| self.node().history.found(number, Action::Read(lists.clone())))
     }
@@ -180,7 +180,7 @@ impl Connection {
                 .await
             }
             kind => {
-                let mut lines = each(keys, |key| format!("APPEND {key} {number},"));
+                let mut lines = line_per_key(keys, |key| format!("APPEND {key} {number},"));
                 if kind == 1 {
                     lines.extend([
                         format!("RENAME {} spare", keys[0]),
@@ -195,8 +195,8 @@ impl Connection {
 
     async fn append_expiring(&self, keys: &[String]) {
         let (number, millis) = (self.begin(keys, Action::AppendExpiring), 1 + self.draw(10));
-        let appends = each(keys, |key| format!("APPEND {key} {number},"));
-        let lines = [appends, each(keys, |key| format!("PEXPIRE {key} {millis}"))].concat();
+        let appends = line_per_key(keys, |key| format!("APPEND {key} {number},"));
+        let lines = [appends, line_per_key(keys, |key| format!("PEXPIRE {key} {millis}"))].concat();
         self.end(number, &self.exec(&lines, Vec::new()).await);
     }
 
@@ -206,10 +206,10 @@ impl Connection {
         let mut watches = Vec::new();
         for key in keys {
             let (token, name) = (token_of(key.as_bytes()), key.clone());
-            let (job, answer) = job::repeatable(move |shards| {
+            let (job, job_result) = job::repeatable(move |shards| {
                 Watch::of(shards.of(token), Key { bytes: name.as_bytes(), token })
             });
-            let Ok(watch) = self.call(self.core_of(token), job, answer).await else { return };
+            let Ok(watch) = self.call(self.core_of(token), job, job_result).await else { return };
             watches.push(watch);
         }
         let Some(lists) = lists_in(&self.command(format!("MGET {}", keys.join(" "))).await) else {
@@ -240,7 +240,7 @@ impl Connection {
         let append =
             move |shard: &mut Shard| shard.append(key.as_bytes(), format!("{number},").as_bytes());
         let work = move |shards: &mut Shards| shards.of(token).transaction(&append);
-        let (job, answer) = job::repeatable_about(
+        let (job, job_result) = job::repeatable_with_key(
             JobHeader::ANYTHING,
             Some(token.slot().first()),
             work,
@@ -250,14 +250,14 @@ impl Connection {
         self.end(
             number,
             &self
-                .call(self.core_of(token), job, answer)
+                .call(self.core_of(token), job, job_result)
                 .await
                 .map_or_else(refusal, |_| Value::Integer(1)),
         );
     }
 
     /// Sends a pipeline of single-key writes and reads.
-    async fn one_by_one(&self, keys: &[String]) {
+    async fn single_key_pipeline(&self, keys: &[String]) {
         let (mut numbers, mut lines) = (Vec::new(), Vec::new());
         for _ in 0..=self.draw(6) {
             let (key, is_write) = (&keys[self.draw(keys.len())..][..1], self.draw(2) == 0);
@@ -271,7 +271,11 @@ impl Connection {
             numbers.push((number, is_write));
         }
         for ((number, is_write), reply) in numbers.into_iter().zip(self.pipeline(&lines).await) {
-            if is_write { self.end(number, &reply) } else { drop(self.end_read(number, &reply)) }
+            if is_write {
+                self.end(number, &reply)
+            } else {
+                drop(self.complete_read(number, &reply))
+            }
         }
     }
 
@@ -280,9 +284,9 @@ impl Connection {
         let reply = match self.draw(3) {
             0 => self.atomic(&format!("MGET {all}"), Some(self.draw(1_000))).await,
             1 => self.atomic(&format!("EVAL_RO {READ_ALL} {} {all}", keys.len()), None).await,
-            _ => Some(self.exec(&each(keys, |key| format!("GET {key}")), Vec::new()).await),
+            _ => Some(self.exec(&line_per_key(keys, |key| format!("GET {key}")), Vec::new()).await),
         };
-        reply.and_then(|reply| self.end_read(number, &reply));
+        reply.and_then(|reply| self.complete_read(number, &reply));
     }
 
     /// Reads the published keys through the read index, as a thread outside the cores does.
@@ -370,9 +374,9 @@ impl Connection {
             let mut steps = Vec::new();
             for first in (0..shard_count).map(|it| ShardRange::new(it, shard_count).first()) {
                 let range = range.clone();
-                let (job, answer) =
+                let (job, job_result) =
                     job::step(move |shards| scan::by_key(shards, first, &range, budget));
-                let step = self.call(self.core_of(first), job, answer).await?;
+                let step = self.call(self.core_of(first), job, job_result).await?;
                 steps.push(step.expect("shards keep the order of keys"));
             }
             let (keys, next) = scan::merge(steps);
@@ -422,8 +426,8 @@ impl Connection {
     async fn restore(&self, cut: Timestamp) -> Option<BTreeMap<Vec<u8>, Vec<u8>>> {
         let (layout, mut copies) = (self.node().options.layout, Vec::new());
         for core in 0..layout.core_count {
-            let (job, answer) = job::repeatable(roll_logs());
-            let files = self.call(core, job, answer).await.ok()?.files?;
+            let (job, job_result) = job::repeatable(roll_logs());
+            let files = self.call(core, job, job_result).await.ok()?.files?;
             for (index, names) in layout.shards_of(core).zip(files) {
                 let shard = store::Shard { index, count: layout.shard_count, has_own_key: false };
                 copies.push(store::copy(

@@ -33,11 +33,11 @@ pub fn detections(options: Options, count: usize, kill_count: usize) -> Detectio
         let killed = rng.usize(..count);
         let (id, killed_at) = (simulation.own(killed).id, simulation.now());
         simulation.kill(killed);
-        let is_known =
+        let is_detected =
             |it: &Simulation| it.running().all(|node| it.sees(node, killed) == Some(State::Dead));
-        let known = simulation.run_until(LIMIT, is_known);
+        let detected = simulation.run_until(TIMEOUT, is_detected);
         assert!(
-            known.is_some(),
+            detected.is_some(),
             "seed {:#x}: {id} is still alive in the view of some node",
             options.seed
         );
@@ -49,16 +49,16 @@ pub fn detections(options: Options, count: usize, kill_count: usize) -> Detectio
         found.last.push(times.max().expect("a node detected the failure"));
         simulation.start(killed, Simulation::address(killed));
         simulation.input(killed, Input::Join(&[Simulation::address((killed + 1) % count)]));
-        let is_back =
+        let has_rejoined =
             |it: &Simulation| it.running().all(|node| it.sees(node, killed) == Some(State::Alive));
-        assert!(simulation.run_until(LIMIT, is_back).is_some(), "{id} comes back");
+        assert!(simulation.run_until(TIMEOUT, has_rejoined).is_some(), "{id} comes back");
     }
     found.first.sort_unstable();
     found.last.sort_unstable();
     found
 }
 
-const LIMIT: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Number of times that running nodes were declared dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,13 +83,13 @@ pub fn false_positives(options: Options, count: usize, time: Duration) -> FalseP
     simulation.take_observations();
     simulation.set_loss(options.loss_percent);
     let before = simulation.stats();
-    let mut sum = FalsePositives {
+    let mut totals = FalsePositives {
         declaration_count: 0,
         death_count: 0,
         failed_probe_count: 0,
         datagram_count: 0,
     };
-    let mut counted = std::collections::BTreeMap::new();
+    let mut last_declared = std::collections::BTreeMap::new();
     let end = simulation.now() + time;
     while simulation.now() < end {
         simulation.run_for(Duration::from_secs(1));
@@ -98,17 +98,17 @@ pub fn false_positives(options: Options, count: usize, time: Duration) -> FalseP
             if member.state != State::Dead {
                 continue;
             }
-            sum.declaration_count += 1;
-            let last = counted.insert(member.id, observation.at);
+            totals.declaration_count += 1;
+            let last = last_declared.insert(member.id, observation.at);
             let is_same = last
                 .is_some_and(|it| observation.at.saturating_since(it) < Duration::from_secs(10));
-            sum.death_count += usize::from(!is_same);
+            totals.death_count += usize::from(!is_same);
         }
     }
     let after = simulation.stats();
-    sum.failed_probe_count = after.failed_probe_count - before.failed_probe_count;
-    sum.datagram_count = after.datagram_out_count - before.datagram_out_count;
-    sum
+    totals.failed_probe_count = after.failed_probe_count - before.failed_probe_count;
+    totals.datagram_count = after.datagram_out_count - before.datagram_out_count;
+    totals
 }
 
 /// Time and traffic needed to form a large cluster.
@@ -137,11 +137,11 @@ pub fn join(options: Options, count: usize) -> Join {
         let node = simulation.add();
         simulation.input(node, Input::Join(&seeds));
     }
-    let converged = simulation.run_until(LIMIT * 5, Simulation::has_converged);
+    let converged = simulation.run_until(TIMEOUT * 5, Simulation::has_converged);
     let stats = simulation.stats();
     let joiner = simulation.add();
     simulation.input(joiner, Input::Join(&seeds));
-    let joined = simulation.run_until(LIMIT * 5, Simulation::has_converged);
+    let joined = simulation.run_until(TIMEOUT * 5, Simulation::has_converged);
     Join {
         converged_after: converged.expect("the nodes converge"),
         datagram_count: stats.datagram_out_count,

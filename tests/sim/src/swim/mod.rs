@@ -29,7 +29,7 @@ pub use self::measure::{Detections, FalsePositives, Join, detections, false_posi
 /// Wall-clock milliseconds at the start of every simulation.
 const WALL_START: u64 = 1_700_000_000_000;
 /// Maximum number of datagrams that a paused node's socket buffers. Further ones are dropped.
-const HELD_MAX: usize = 200;
+const BACKLOG_MAX: usize = 200;
 
 /// Options of a simulation.
 #[derive(Clone, Copy, Debug)]
@@ -92,7 +92,7 @@ struct Node {
     start_count: u64,
     side: u8,
     is_paused: bool,
-    held: Vec<Event>,
+    backlog: Vec<Event>,
     timer_at: Option<Instant>,
 }
 
@@ -162,14 +162,14 @@ impl Simulation {
     pub fn add_as(&mut self, id: MemberId) -> usize {
         let node = self.nodes.len();
         let own = Own { id, address: Self::address(node), run: 0, cluster: 1 };
-        let (held, timer_at) = (Vec::new(), None);
+        let (backlog, timer_at) = (Vec::new(), None);
         self.nodes.push(Node {
             own,
             swim: None,
             start_count: 0,
             side: 0,
             is_paused: false,
-            held,
+            backlog,
             timer_at,
         });
         self.start(node, own.address);
@@ -182,7 +182,7 @@ impl Simulation {
         assert!(node.swim.is_some(), "the node is not running");
         node.swim = None;
         node.is_paused = false;
-        node.held.clear();
+        node.backlog.clear();
         self.by_address.remove(&node.own.address);
     }
 
@@ -196,15 +196,15 @@ impl Simulation {
     pub fn start_at_wall(&mut self, node: usize, address: SocketAddr, wall_ms: u64) {
         let it = &mut self.nodes[node];
         assert!(it.swim.is_none(), "the node is already running");
-        let before = self.by_address.insert(address, node);
-        assert_eq!(before, None, "the address is in use");
+        let previous = self.by_address.insert(address, node);
+        assert_eq!(previous, None, "the address is in use");
         it.own = Own { address, run: wall_ms, ..it.own };
         it.start_count += 1;
         let name = [node as u64, it.start_count].map(u64::to_le_bytes).concat();
         let seed = xxh3_64_with_seed(&name, self.options.seed);
         it.swim = Some(Swim::new(self.options.config, it.own, seed, self.now));
         it.timer_at = None;
-        self.after(node);
+        self.drain_outputs(node);
     }
 
     /// Pauses a node like a suspended machine. Its socket keeps buffering datagrams until it is
@@ -218,7 +218,7 @@ impl Simulation {
         assert!(self.nodes[node].is_paused);
         self.nodes[node].is_paused = false;
         self.fire_timer(node);
-        for event in std::mem::take(&mut self.nodes[node].held) {
+        for event in std::mem::take(&mut self.nodes[node].backlog) {
             self.perform(event.kind);
         }
     }
@@ -245,7 +245,7 @@ impl Simulation {
     pub fn input(&mut self, node: usize, input: Input<'_>) {
         let swim = self.nodes[node].swim.as_mut().expect("the node is running");
         swim.handle(self.now, input);
-        self.after(node);
+        self.drain_outputs(node);
     }
 
     /// Runs the simulation for `time`.
@@ -262,15 +262,15 @@ impl Simulation {
     pub fn run_until(
         &mut self,
         time_max: Duration,
-        holds: impl Fn(&Self) -> bool,
+        condition: impl Fn(&Self) -> bool,
     ) -> Option<Duration> {
         let start = self.now;
         loop {
-            let passed = self.now.saturating_since(start);
-            if holds(self) {
-                return Some(passed);
+            let elapsed = self.now.saturating_since(start);
+            if condition(self) {
+                return Some(elapsed);
             }
-            if passed >= time_max {
+            if elapsed >= time_max {
                 return None;
             }
             self.run_for(Duration::from_millis(10));
@@ -294,8 +294,8 @@ impl Simulation {
         };
         if !node.is_paused {
             self.perform(event.kind);
-        } else if node.held.len() < HELD_MAX {
-            node.held.push(event);
+        } else if node.backlog.len() < BACKLOG_MAX {
+            node.backlog.push(event);
         }
     }
 
@@ -306,11 +306,11 @@ impl Simulation {
         }
         let Some(swim) = &mut it.swim else { return };
         if swim.poll_timeout().is_some_and(|at| at <= self.now) {
-            self.note(&[0, node as u64]);
+            self.record(&[0, node as u64]);
             let swim = self.nodes[node].swim.as_mut().expect("the node is running");
             swim.handle(self.now, Input::Timeout);
         }
-        self.after(node);
+        self.drain_outputs(node);
     }
 
     fn perform(&mut self, kind: Kind) {
@@ -330,15 +330,15 @@ impl Simulation {
         }
         let Some(swim) = &mut self.nodes[to].swim else { return };
         swim.handle(self.now, input);
-        self.after(to);
+        self.drain_outputs(to);
     }
 
     /// Executes a machine's outputs, and sets its timer.
-    fn after(&mut self, node: usize) {
+    fn drain_outputs(&mut self, node: usize) {
         while let Some(output) = self.nodes[node].swim.as_mut().and_then(Swim::poll_output) {
             match output {
                 SwimOutput::Datagram { to, bytes } => {
-                    self.note(&[1, node as u64, xxh3_64_with_seed(&bytes, 0)]);
+                    self.record(&[1, node as u64, xxh3_64_with_seed(&bytes, 0)]);
                     assert!(bytes.len() <= self.options.config.datagram_bytes_max);
                     let is_lost = self.rng.u32(0..100) < self.options.loss_percent;
                     let Some(&index) = self.by_address.get(&to).filter(|_| !is_lost) else {
@@ -348,12 +348,12 @@ impl Simulation {
                     self.send(Kind::Datagram { from: node, to: index, source, bytes });
                 }
                 SwimOutput::Exchange { to, bytes } => {
-                    self.note(&[2, node as u64, xxh3_64_with_seed(&bytes, 0)]);
+                    self.record(&[2, node as u64, xxh3_64_with_seed(&bytes, 0)]);
                     let Some(&to) = self.by_address.get(&to) else { continue };
                     self.send(Kind::Exchange { from: node, to, bytes });
                 }
                 output => {
-                    self.note(&[3, node as u64]);
+                    self.record(&[3, node as u64]);
                     self.observations.push(Observation { at: self.now, node, output });
                 }
             }
@@ -379,7 +379,7 @@ impl Simulation {
         self.queue.push(Reverse(Event { at, number: self.event_count, kind }));
     }
 
-    fn note(&mut self, numbers: &[u64]) {
+    fn record(&mut self, numbers: &[u64]) {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&self.now.as_nanos().to_le_bytes());
         assert!(numbers.len() <= 3);
@@ -434,12 +434,12 @@ impl Simulation {
     /// its current run and address.
     #[must_use]
     pub fn has_converged(&self) -> bool {
-        let me = |node: &Node| node.swim.as_ref()?.member(node.own.id).copied();
-        let truth: Vec<_> = self.nodes.iter().filter_map(me).collect();
+        let own_entry = |node: &Node| node.swim.as_ref()?.member(node.own.id).copied();
+        let expected: Vec<_> = self.nodes.iter().filter_map(own_entry).collect();
         self.nodes.iter().filter_map(|it| it.swim.as_ref()).all(|swim| {
             let is_live = |it: &&Member| it.state.is_live();
-            swim.members().filter(is_live).count() == truth.len()
-                && truth.iter().all(|it| swim.member(it.id) == Some(it))
+            swim.members().filter(is_live).count() == expected.len()
+                && expected.iter().all(|it| swim.member(it.id) == Some(it))
         })
     }
 

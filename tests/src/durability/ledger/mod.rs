@@ -43,7 +43,7 @@ enum State {
 
 /// The result of reading a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Found {
+enum Observed {
     Nothing,
     Number(i64),
     Text(Mark),
@@ -149,23 +149,23 @@ impl Ledger {
     /// Panics if no write is outstanding.
     pub fn answer(&mut self, reply: &Value, now: Duration) -> Result<(), String> {
         let sent = self.unanswered.pop_front().expect("an answer belongs to a write");
-        let before = self.settled[sent.key];
-        let done = Span { from: sent.at, to: now };
-        let after = self.state_after(before, &sent, done);
-        let is_right = match (sent.write_op, after) {
+        let previous = self.settled[sent.key];
+        let applied = Span { from: sent.at, to: now };
+        let after = self.state_after(previous, &sent, applied);
+        let is_expected = match (sent.write_op, after) {
             (WriteOp::Increment, State::Number(number)) => *reply == Value::Integer(number),
             (WriteOp::Delete, _) => {
-                *reply == Value::Integer(1) && before.may_be_there(done)
-                    || *reply == Value::Integer(0) && before.may_be_gone(done)
+                *reply == Value::Integer(1) && previous.may_exist(applied)
+                    || *reply == Value::Integer(0) && previous.may_be_absent(applied)
             }
             _ => *reply == ok(),
         };
         self.settled[sent.key] = after;
-        if is_right {
+        if is_expected {
             return Ok(());
         }
         Err(format!(
-            "{}: {:?} was answered with {reply:?}, although it held {before}",
+            "{}: {:?} was answered with {reply:?}, although it held {previous}",
             self.name(sent.key),
             sent.write_op
         ))
@@ -181,21 +181,25 @@ impl Ledger {
         }
         for sent in std::mem::take(&mut self.unanswered) {
             if sent.key == key && sent.sequence <= sequence {
-                let done = Span { from: sent.at, to: now };
-                self.settled[key] = self.state_after(self.settled[key], &sent, done);
+                let applied = Span { from: sent.at, to: now };
+                self.settled[key] = self.state_after(self.settled[key], &sent, applied);
             } else {
                 self.unanswered.push_back(sent);
             }
         }
     }
 
-    /// Checks that `values`, indexed by key, are all possible. `asked` is the interval in which
+    /// Checks that `values`, indexed by key, are all possible. `read_span` is the interval in which
     /// they were read. Afterwards, the outcome of every write is known.
     ///
     /// # Errors
     ///
     /// Returns a description of the first key with an impossible value.
-    pub fn verify(&mut self, values: &[Option<Vec<u8>>], asked: Span) -> Result<Verified, String> {
+    pub fn verify(
+        &mut self,
+        values: &[Option<Vec<u8>>],
+        read_span: Span,
+    ) -> Result<Verified, String> {
         assert_eq!(values.len(), self.keys.count());
         let mut unanswered = vec![Vec::new(); values.len()];
         let mut verified = Verified {
@@ -207,19 +211,19 @@ impl Ledger {
             unanswered[sent.key].push(sent);
         }
         for (key, value) in values.iter().enumerate() {
-            let found = self.read(key, value.as_deref())?;
+            let observed = self.read(key, value.as_deref())?;
             let mut states = vec![self.settled[key]];
             for sent in &unanswered[key] {
-                let done = Span { from: sent.at, to: asked.from };
-                states.push(self.state_after(states[states.len() - 1], sent, done));
+                let applied = Span { from: sent.at, to: read_span.from };
+                states.push(self.state_after(states[states.len() - 1], sent, applied));
             }
             // If several states match, choose the latest.
-            let Some(outcome) = states.iter().rposition(|it| it.allows(found, asked)) else {
-                return Err(self.contradiction(key, &states, found));
+            let Some(outcome) = states.iter().rposition(|it| it.allows(observed, read_span)) else {
+                return Err(self.describe_mismatch(key, &states, observed));
             };
             verified.kept_count += outcome;
-            self.settled[key] = match (states[outcome], found) {
-                (State::Text(..), Found::Nothing) => State::Expired,
+            self.settled[key] = match (states[outcome], observed) {
+                (State::Text(..), Observed::Nothing) => State::Expired,
                 (state, _) => state,
             };
             let is_lasting = matches!(self.settled[key], State::Number(_) | State::Text(_, None));
@@ -229,36 +233,36 @@ impl Ledger {
         Ok(verified)
     }
 
-    fn state_after(&self, before: State, sent: &Sent, done: Span) -> State {
-        match (sent.write_op, before) {
+    fn state_after(&self, previous: State, sent: &Sent, applied: Span) -> State {
+        match (sent.write_op, previous) {
             // Deleting an expired value may be a no-op that leaves it to be collected later.
             (WriteOp::Delete, State::Expired) => State::Expired,
-            (WriteOp::Delete, State::Text(..)) if before.may_be_gone(done) => State::Expired,
+            (WriteOp::Delete, State::Text(..)) if previous.may_be_absent(applied) => State::Expired,
             (WriteOp::Delete, _) => State::Absent,
             (WriteOp::Increment, State::Number(number)) => State::Number(number + 1),
             (WriteOp::Increment, _) => State::Number(1),
             (WriteOp::Set { filler_len, ttl }, _) => {
                 let mark = Mark { client: self.client, sequence: sent.sequence, filler_len };
-                let dies = ttl.map(|ttl| Span { from: done.from + ttl, to: done.to + ttl });
-                State::Text(mark, dies)
+                let expiry = ttl.map(|ttl| Span { from: applied.from + ttl, to: applied.to + ttl });
+                State::Text(mark, expiry)
             }
         }
     }
 
-    fn read(&self, key: usize, value: Option<&[u8]>) -> Result<Found, String> {
-        let Some(value) = value else { return Ok(Found::Nothing) };
-        let found = if self.keys.is_number(key) {
+    fn read(&self, key: usize, value: Option<&[u8]>) -> Result<Observed, String> {
+        let Some(value) = value else { return Ok(Observed::Nothing) };
+        let observed = if self.keys.is_number(key) {
             let text = std::str::from_utf8(value).ok();
-            let number = text.and_then(|it| it.parse().ok()).map(Found::Number);
+            let number = text.and_then(|it| it.parse().ok()).map(Observed::Number);
             number.ok_or_else(|| format!("no number: {}", value.escape_ascii()))
         } else {
-            Mark::read(value).map(Found::Text)
+            Mark::read(value).map(Observed::Text)
         };
-        found.map_err(|wrong| format!("{}: half a write: holds {wrong}", self.name(key)))
+        observed.map_err(|error| format!("{}: half a write: holds {error}", self.name(key)))
     }
 
-    fn contradiction(&self, key: usize, states: &[State], found: Found) -> String {
-        let mut text = format!("{}: holds {found}, but {} ", self.name(key), states[0]);
+    fn describe_mismatch(&self, key: usize, states: &[State], observed: Observed) -> String {
+        let mut text = format!("{}: holds {observed}, but {} ", self.name(key), states[0]);
         text += "was acknowledged";
         for state in &states[1..] {
             text += &format!(", then {state} sent without an answer");
@@ -272,29 +276,31 @@ impl Ledger {
 }
 
 impl State {
-    fn allows(self, found: Found, asked: Span) -> bool {
-        match (self, found) {
-            (_, Found::Nothing) => self.may_be_gone(asked),
-            (Self::Number(held), Found::Number(number)) => held == number,
-            (Self::Text(held, _), Found::Text(mark)) => held == mark && self.may_be_there(asked),
+    fn allows(self, observed: Observed, read_span: Span) -> bool {
+        match (self, observed) {
+            (_, Observed::Nothing) => self.may_be_absent(read_span),
+            (Self::Number(stored), Observed::Number(number)) => stored == number,
+            (Self::Text(stored, _), Observed::Text(mark)) => {
+                stored == mark && self.may_exist(read_span)
+            }
             _ => false,
         }
     }
 
     /// Returns `true` if a read within the interval may find the value.
-    fn may_be_there(self, asked: Span) -> bool {
+    fn may_exist(self, read_span: Span) -> bool {
         match self {
             Self::Absent | Self::Expired => false,
-            Self::Text(_, Some(dies)) => asked.from <= dies.to + CLOCK_SLACK,
+            Self::Text(_, Some(expiry)) => read_span.from <= expiry.to + CLOCK_SLACK,
             Self::Number(_) | Self::Text(_, None) => true,
         }
     }
 
     /// Returns `true` if a read within the interval may find nothing.
-    fn may_be_gone(self, asked: Span) -> bool {
+    fn may_be_absent(self, read_span: Span) -> bool {
         match self {
             Self::Absent | Self::Expired => true,
-            Self::Text(_, Some(dies)) => asked.to + CLOCK_SLACK >= dies.from,
+            Self::Text(_, Some(expiry)) => read_span.to + CLOCK_SLACK >= expiry.from,
             Self::Number(_) | Self::Text(_, None) => false,
         }
     }
@@ -307,14 +313,14 @@ impl fmt::Display for State {
             Self::Expired => f.write_str("nothing, as it had expired,"),
             Self::Number(number) => write!(f, "{number}"),
             Self::Text(mark, None) => write!(f, "{mark}"),
-            Self::Text(mark, Some(dies)) => {
-                write!(f, "{mark}, which dies between {:?} and {:?},", dies.from, dies.to)
+            Self::Text(mark, Some(expiry)) => {
+                write!(f, "{mark}, which dies between {:?} and {:?},", expiry.from, expiry.to)
             }
         }
     }
 }
 
-impl fmt::Display for Found {
+impl fmt::Display for Observed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Nothing => f.write_str("nothing"),

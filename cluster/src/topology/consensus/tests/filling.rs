@@ -13,26 +13,26 @@ fn nearby_fills_are_reported_together() {
     let (mut consensus, _) = second_of_two();
     let wall = WallTime::EPOCH;
     let report = |slots: std::ops::Range<u16>| Input::Filled(slots.map(slot).collect());
-    let most = u16::try_from(FILLED_COUNT_MAX).unwrap();
+    let count_max = u16::try_from(FILLED_COUNT_MAX).unwrap();
     consensus.handle(Instant::ZERO, wall, report(0..2));
     let due = consensus.poll_timeout();
     assert_eq!(due, Some(Instant::ZERO + BATCH_DELAY));
     // Some reports are repeated.
-    consensus.handle(Instant::ZERO, wall, report(1..most));
-    consensus.handle(Instant::ZERO, wall, report(0..most));
+    consensus.handle(Instant::ZERO, wall, report(1..count_max));
+    consensus.handle(Instant::ZERO, wall, report(0..count_max));
     let fill = |slots: std::ops::Range<u16>| {
         Change::Fill(slots.map(|it| (member(2).id, slot(it))).collect())
     };
-    assert_eq!(wanted(&consensus), [&fill(0..most)]);
+    assert_eq!(queued(&consensus), [&fill(0..count_max)]);
     // The first change is full.
-    consensus.handle(Instant::ZERO, wall, report(most..most * 3));
-    assert_eq!(wanted(&consensus), [&fill(0..most), &fill(most..most * 2)]);
+    consensus.handle(Instant::ZERO, wall, report(count_max..count_max * 3));
+    assert_eq!(queued(&consensus), [&fill(0..count_max), &fill(count_max..count_max * 2)]);
     assert_eq!((consensus.poll_timeout(), outputs(&mut consensus)), (due, Vec::new()));
     // A change that is being proposed no longer grows.
     consensus.handle(due.unwrap(), wall, Input::Timeout);
     let during = consensus.poll_timeout();
-    consensus.handle(due.unwrap(), wall, report(most * 2..most * 2 + 1));
-    assert_eq!(wanted(&consensus).last(), Some(&&fill(most * 2..most * 2 + 1)));
+    consensus.handle(due.unwrap(), wall, report(count_max * 2..count_max * 2 + 1));
+    assert_eq!(queued(&consensus).last(), Some(&&fill(count_max * 2..count_max * 2 + 1)));
     assert_eq!(consensus.poll_timeout(), during, "it comes to that in its time");
 }
 
@@ -82,8 +82,8 @@ fn epochs_of_filling(net: &mut Net) -> u64 {
             return topology.epoch - before;
         }
         for it in &topology.members {
-            let is_its = |next: &[u16]| next.contains(&it.node);
-            let filled = moving(&topology).filter(|(_, next)| is_its(next));
+            let is_target = |next: &[u16]| next.contains(&it.node);
+            let filled = moving(&topology).filter(|(_, next)| is_target(next));
             net.handle(it.node, Input::Filled(filled.map(|(filled, _)| filled).collect()));
         }
         net.run(Duration::from_secs(1));
@@ -128,5 +128,5 @@ fn fill_during_an_attempt_is_another_request() {
         ))
     );
     consensus.handle(now, WallTime::EPOCH, Input::Filled(slots(first + 1)));
-    assert_eq!(wanted(&consensus), [&fill(first), &fill(first + 1)]);
+    assert_eq!(queued(&consensus), [&fill(first), &fill(first + 1)]);
 }

@@ -99,8 +99,8 @@ fn endless_prepares_cost_a_bounded_amount() {
             wall,
             Input::Surveyed(reply_to, Survey { is_empty: true, latest: 0 }),
         );
-        let is_answer = |it: &ConsensusOutput| matches!(it, ConsensusOutput::Response(of, _) if *of == reply_to);
-        let answers = outputs(&mut consensus).iter().filter(|it| is_answer(it)).count();
+        let is_response = |it: &ConsensusOutput| matches!(it, ConsensusOutput::Response(of, _) if *of == reply_to);
+        let answers = outputs(&mut consensus).iter().filter(|it| is_response(it)).count();
         assert_eq!(answers, usize::from(!refused.contains(&reply_to)));
     }
 }
@@ -263,7 +263,7 @@ fn joining_node_accepts_admission_only_while_empty() {
 }
 
 /// Returns a node that may be the first of its cluster.
-fn perhaps_first() -> (Consensus, WallTime) {
+fn listening_node() -> (Consensus, WallTime) {
     let own = Own { forming: Forming::AfterListening, ..net::own(1) };
     let consensus = Consensus::new(own, None, 7, 1, Instant::ZERO).unwrap();
     assert_eq!((consensus.current(), consensus.is_listening()), (None, true));
@@ -300,7 +300,7 @@ fn run(
 /// The first node bootstraps a cluster after listening for an existing one.
 #[test]
 fn first_node_listens_before_forming_a_cluster() {
-    let (mut consensus, _) = perhaps_first();
+    let (mut consensus, _) = listening_node();
     let start = Instant::ZERO + Duration::from_secs(3);
     let (seen, formed_at) = run(&mut consensus, start, start + Duration::from_secs(10));
     assert_eq!(formed_at, Some(start + LISTEN_TIME), "from when it runs");
@@ -342,7 +342,7 @@ fn only_configured_node_bootstraps_immediately() {
 /// probe or dial it.
 #[test]
 fn live_cluster_is_joined_instead_of_formed() {
-    let (mut consensus, wall) = perhaps_first();
+    let (mut consensus, wall) = listening_node();
     let now = Instant::ZERO + Duration::from_millis(1_400);
     let (_, had_at) = run(&mut consensus, Instant::ZERO, now);
     assert_eq!(had_at, None);
@@ -372,7 +372,7 @@ fn live_cluster_is_joined_instead_of_formed() {
 
 #[test]
 fn process_pause_does_not_count_as_listening() {
-    let (mut consensus, wall) = perhaps_first();
+    let (mut consensus, wall) = listening_node();
     let mut now = Instant::ZERO;
     for _ in 0..LISTEN_INTERVAL_COUNT {
         consensus.handle(now, wall, Input::Timeout);
@@ -386,7 +386,7 @@ fn process_pause_does_not_count_as_listening() {
 /// A joining node without a topology does not count as a cluster.
 #[test]
 fn other_joining_nodes_do_not_prevent_bootstrap() {
-    let (mut consensus, wall) = perhaps_first();
+    let (mut consensus, wall) = listening_node();
     consensus.handle(Instant::ZERO, wall, Input::Heard(member(2).address, Epoch(0)));
     consensus.handle(Instant::ZERO, wall, Input::Request(ReplyTo(1), join(2)));
     for response in [Response::Update(TopologyUpdate::Nothing), Response::Lagging(Stamp::NONE)] {
@@ -552,7 +552,7 @@ fn stale_join_readmits_no_departed_member() {
 }
 
 /// Returns the queued changes in order.
-fn wanted(consensus: &Consensus) -> Vec<&Change> {
+fn queued(consensus: &Consensus) -> Vec<&Change> {
     consensus.requested.iter().map(|change_request| &change_request.change).collect()
 }
 
@@ -576,11 +576,11 @@ fn repeated_report_is_queued_once() {
         net.handle(2, Input::Settled(round + 1, Timestamp(6)));
     }
     // The report of a recovering member does not count.
-    assert_eq!(wanted(net.node(2)), [&Change::Recovered(id, 77)]);
+    assert_eq!(queued(net.node(2)), [&Change::Recovered(id, 77)]);
     net.cut.clear();
     net.run(Duration::from_secs(3));
     assert_eq!(net.node(1).current().unwrap().recovering, [0; 0]);
-    assert_eq!(wanted(net.node(2)), [&Change::Nothing; 0]);
+    assert_eq!(queued(net.node(2)), [&Change::Nothing; 0]);
 
     let round = net.node(2).current().unwrap().collection.round;
     net.cut.push(second);
@@ -588,13 +588,13 @@ fn repeated_report_is_queued_once() {
         net.handle(2, Input::Settled(round, Timestamp(7)));
     }
     let settled = Change::Settled(id, round, 7);
-    assert_eq!(wanted(net.node(2)), [&settled]);
+    assert_eq!(queued(net.node(2)), [&settled]);
     net.cut.clear();
     net.run(Duration::from_secs(3));
     let known = net.node(1).current().unwrap().clone();
-    assert_eq!((known.after(&settled), wanted(net.node(2)).len()), (Ok(None), 0));
+    assert_eq!((known.after(&settled), queued(net.node(2)).len()), (Ok(None), 0));
     net.handle(2, Input::Settled(round, Timestamp(7)));
-    assert_eq!(wanted(net.node(2)).len(), 0, "all know");
+    assert_eq!(queued(net.node(2)).len(), 0, "all know");
 }
 
 /// A replacement inherits its predecessor's ring positions.
@@ -684,8 +684,8 @@ fn join_rejects_nonempty_node_and_queues_once() {
         let replaces = String::new();
         let join = Request::Join { member: member(3), cluster, is_empty, replaces };
         consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(ReplyTo(1), join));
-        let is_answer = |it: &ConsensusOutput| matches!(it, ConsensusOutput::Response(..));
-        let response = outputs(&mut consensus).into_iter().find(is_answer);
+        let is_response = |it: &ConsensusOutput| matches!(it, ConsensusOutput::Response(..));
+        let response = outputs(&mut consensus).into_iter().find(is_response);
         (response, consensus.requested.len())
     };
     let rejected =

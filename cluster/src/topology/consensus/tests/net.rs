@@ -37,8 +37,8 @@ pub(super) struct Net {
     /// Nodes that are partitioned from all others.
     pub(super) cut: Vec<SocketAddr>,
     pub(super) now: Instant,
-    vias: BTreeMap<ReplyTo, SocketAddr>,
-    via_count: u64,
+    requesters: BTreeMap<ReplyTo, SocketAddr>,
+    request_count: u64,
 }
 
 pub(super) const DRIFT_MAX: Duration = Duration::from_millis(500);
@@ -72,8 +72,8 @@ impl Net {
             latest: 0,
             cut: Vec::new(),
             now: Instant::ZERO,
-            vias: BTreeMap::new(),
-            via_count: 0,
+            requesters: BTreeMap::new(),
+            request_count: 0,
         };
         for number in 1..=count {
             net.start(number);
@@ -97,14 +97,14 @@ impl Net {
     }
 
     pub(super) fn handle(&mut self, number: u16, input: Input) {
-        self.send_learn(member(number).address, input);
+        self.send_input(member(number).address, input);
     }
 
     pub(super) fn wall(&self) -> WallTime {
         WallTime::from_millis(1_000_000) + self.now.saturating_since(Instant::ZERO)
     }
 
-    fn send_learn(&mut self, at: SocketAddr, input: Input) {
+    fn send_input(&mut self, at: SocketAddr, input: Input) {
         let wall = self.wall();
         self.nodes.get_mut(&at).unwrap().handle(self.now, wall, input);
         self.drain(at);
@@ -114,14 +114,14 @@ impl Net {
         while let Some(output) = self.nodes.get_mut(&at).unwrap().poll_output() {
             match output {
                 ConsensusOutput::PeerRequest(to, request) => {
-                    self.via_count += 1;
-                    let reply_to = ReplyTo(self.via_count);
-                    self.vias.insert(reply_to, at);
+                    self.request_count += 1;
+                    let reply_to = ReplyTo(self.request_count);
+                    self.requesters.insert(reply_to, at);
                     let packet = Packet::Request(reply_to, request);
                     self.packets.push_back(Sent { from: at, to, packet });
                 }
                 ConsensusOutput::Response(reply_to, response) => {
-                    let to = self.vias.remove(&reply_to).expect("a request has one answer");
+                    let to = self.requesters.remove(&reply_to).expect("a request has one answer");
                     self.packets.push_back(Sent {
                         from: at,
                         to,
@@ -144,7 +144,7 @@ impl Net {
 
     pub(super) fn survey(&mut self, at: SocketAddr, reply_to: ReplyTo) {
         let is_empty = !self.full.contains(&at);
-        self.send_learn(at, Input::Surveyed(reply_to, Survey { is_empty, latest: self.latest }));
+        self.send_input(at, Input::Surveyed(reply_to, Survey { is_empty, latest: self.latest }));
     }
 
     /// Delivers a packet if both ends are connected.
@@ -156,9 +156,9 @@ impl Net {
         }
         match packet {
             Packet::Request(reply_to, request) => {
-                self.send_learn(to, Input::Request(reply_to, request))
+                self.send_input(to, Input::Request(reply_to, request))
             }
-            Packet::Response(response) => self.send_learn(to, Input::Response(from, response)),
+            Packet::Response(response) => self.send_input(to, Input::Response(from, response)),
         }
     }
 
@@ -181,7 +181,7 @@ impl Net {
         self.now = self.now + Duration::from_millis(10);
         for at in self.nodes.keys().copied().collect::<Vec<_>>() {
             if self.nodes[&at].poll_timeout().is_some_and(|due| due <= self.now) {
-                self.send_learn(at, Input::Timeout);
+                self.send_input(at, Input::Timeout);
             }
         }
     }

@@ -71,13 +71,16 @@ fn flush_ends_after_all_clocks_pass_it() {
     for (is_third_silent, expected) in [(false, 0..=20), (true, 1_000..=1_020)] {
         let mut net = Net::of(3);
         net.cut.extend(is_third_silent.then_some(member(3).address));
-        let begun = net.now;
+        let started_at = net.now;
         net.handle(1, Input::ChangeRequest(Tag(1), Change::Clear(77, 1)));
         while net.done.is_empty() {
             net.run(Duration::from_millis(10));
         }
         assert!(net.done[0].1.is_ok());
-        assert!(expected.contains(&net.now.saturating_since(begun).as_millis()), "{begun:?}");
+        assert!(
+            expected.contains(&net.now.saturating_since(started_at).as_millis()),
+            "{started_at:?}"
+        );
         let cut = net.node(1).current().unwrap().cleared_timestamp;
         let slowest = Timestamp::from_wall(net.wall() - net::DRIFT_MAX).0;
         assert!(slowest > cut);
@@ -102,7 +105,7 @@ fn own_change_is_requested_once() {
     for change in [&one, &other, &one] {
         consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Propose(change.clone()));
     }
-    assert_eq!(wanted(&consensus), [&one, &other]);
+    assert_eq!(queued(&consensus), [&one, &other]);
 }
 
 /// A vote expires when another change is chosen for its epoch. If the request's next proposal then
@@ -153,11 +156,11 @@ fn nonmembers_request_is_refused_in_time() {
 /// waited for the seventh and was preempted by the next one, forever.
 #[test]
 fn proposer_backs_off_until_value_is_chosen() {
-    let is_begun = |consensus: &mut Consensus| {
-        let is_ask = |output: &ConsensusOutput| {
+    let has_proposed = |consensus: &mut Consensus| {
+        let is_prepare = |output: &ConsensusOutput| {
             matches!(output, ConsensusOutput::PeerRequest(_, Request::Prepare { .. }))
         };
-        outputs(consensus).iter().any(is_ask)
+        outputs(consensus).iter().any(is_prepare)
     };
     let wall = WallTime::EPOCH;
     for is_notified in [false, true] {
@@ -170,13 +173,13 @@ fn proposer_backs_off_until_value_is_chosen() {
             Input::Surveyed(ReplyTo(2), Survey { is_empty: true, latest: 0 }),
         );
         consensus.handle(now, wall, Input::ChangeRequest(Tag(1), Change::Replicas(1, 0)));
-        assert!(!is_begun(&mut consensus));
+        assert!(!has_proposed(&mut consensus));
         if is_notified {
             let (_, next) = after(&base, &REMOVAL).unwrap().unwrap();
             let update = TopologyUpdate::Snapshot(Box::new(next));
             consensus.handle(now, wall, Input::Request(ReplyTo(3), Request::Learn(update)));
         }
-        while !is_begun(&mut consensus) {
+        while !has_proposed(&mut consensus) {
             now = consensus.poll_timeout().expect("a request is pending").max(now);
             consensus.handle(now, wall, Input::Timeout);
         }

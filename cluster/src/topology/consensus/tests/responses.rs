@@ -147,7 +147,7 @@ fn queued_join_survives_other_changes() {
     let update = TopologyUpdate::Changes { base: Stamp::of(&base), changes: vec![change], latest };
     response(&mut consensus, 1, Response::Update(update));
     assert_eq!(consensus.stamp, latest);
-    assert_eq!(wanted(&consensus), [&Change::Join(member(3))]);
+    assert_eq!(queued(&consensus), [&Change::Join(member(3))]);
 }
 
 /// The node keeps retrying, and an operator should see the reason.
@@ -158,8 +158,8 @@ fn admission_timeout_is_explained_once() {
     let mut answers = Vec::new();
     for _ in 0..3 {
         consensus.handle(now, WallTime::EPOCH, Input::Request(ReplyTo(1), join(3)));
-        let is_answer = |it: &ConsensusOutput| matches!(it, ConsensusOutput::Response(..));
-        answers.extend(outputs(&mut consensus).into_iter().filter(is_answer));
+        let is_response = |it: &ConsensusOutput| matches!(it, ConsensusOutput::Response(..));
+        answers.extend(outputs(&mut consensus).into_iter().filter(is_response));
         while answers.len() == 1 && !consensus.requested.is_empty() {
             next(&mut consensus, &mut now);
         }

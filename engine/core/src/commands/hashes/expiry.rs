@@ -12,29 +12,29 @@ use crate::commands::strings::Unit;
 use crate::commands::{KeyCall, integer, is_word, text};
 use crate::resp::Reply;
 
-type Words<'w> = &'w [&'w [u8]];
+type Args<'w> = &'w [&'w [u8]];
 
 /// Splits the arguments at `FIELDS` into the preceding options and the fields that follow the
 /// count. Each field has `step` arguments.
-fn split_fields(words: Words<'_>, step: usize) -> Result<(Words<'_>, Words<'_>)> {
-    let wrong = || {
+fn split_fields(args: Args<'_>, step: usize) -> Result<(Args<'_>, Args<'_>)> {
+    let invalid_count = || {
         Failure::text(
             "ERR numfields should be greater than 0 and match the provided number of fields",
         )
     };
-    let at = words.iter().position(|word| is_word(word, "FIELDS")).ok_or_else(wrong)?;
-    let (count, fields) = words[at + 1..].split_first().ok_or_else(wrong)?;
+    let at = args.iter().position(|arg| is_word(arg, "FIELDS")).ok_or_else(invalid_count)?;
+    let (count, fields) = args[at + 1..].split_first().ok_or_else(invalid_count)?;
     let len = usize::try_from(integer(count)?).ok().and_then(|count| count.checked_mul(step));
     if len == Some(fields.len()) && !fields.is_empty() {
-        Ok((&words[..at], fields))
+        Ok((&args[..at], fields))
     } else {
-        Err(wrong())
+        Err(invalid_count())
     }
 }
 
 /// Returns the fields of a command that takes no options.
-fn only_fields(words: Words<'_>) -> Result<Words<'_>> {
-    let ([], names) = split_fields(words, 1)? else { return Err(Failure::Syntax) };
+fn only_fields(args: Args<'_>) -> Result<Args<'_>> {
+    let ([], names) = split_fields(args, 1)? else { return Err(Failure::Syntax) };
     Ok(names)
 }
 
@@ -48,9 +48,9 @@ fn parse_time(unit: Unit, amount: &[u8], now: WallTime, name: &[u8]) -> Result<W
 /// Calls `visit` to write the reply for each field name, and applies the expiries that it returns.
 /// An expiry in the past removes the field. A repeated name sees the effect of its earlier
 /// occurrence.
-fn change_each(
+fn update_each_field(
     call: &mut KeyCall<'_, '_>,
-    names: Words<'_>,
+    names: Args<'_>,
     mut visit: impl FnMut(&mut Reply<'_>, Option<Field<'_>>) -> Result<Option<Option<WallTime>>>,
 ) -> Result {
     let mut changed: BTreeMap<&[u8], Option<WallTime>> = BTreeMap::new();
@@ -84,11 +84,11 @@ fn change_each(
 /// units. Replies for each field with -2 if it is absent, 0 if the condition fails, 1 if the expiry
 /// was set, or 2 if the time has passed.
 fn expire_in(call: &mut KeyCall<'_, '_>, unit: Unit) -> Result {
-    let (words, now) = (call.arguments, call.shard.now());
-    let (options, names) = split_fields(&words[3..], 1)?;
+    let (args, now) = (call.arguments, call.shard.now());
+    let (options, names) = split_fields(&args[3..], 1)?;
     let only_if = parse_only_if(options)?;
-    let at = parse_time(unit, words[2], now, words[0])?;
-    change_each(call, names, |reply, field| {
+    let at = parse_time(unit, args[2], now, args[0])?;
+    update_each_field(call, names, |reply, field| {
         let holds = field.is_some_and(|field| only_if.holds(field.expires_at, at));
         reply.integer(if field.is_none() {
             -2
@@ -117,7 +117,7 @@ pub(in crate::commands) fn expire_at_millis(call: &mut KeyCall<'_, '_>) -> Resul
 
 /// `HPERSIST key FIELDS count field ...`: -2 if a field is absent, -1 if it has no expiry, else 1.
 pub(in crate::commands) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
-    change_each(call, only_fields(&call.arguments[2..])?, |reply, field| {
+    update_each_field(call, only_fields(&call.arguments[2..])?, |reply, field| {
         reply.integer(field.map_or(-2, |field| if field.expires_at.is_some() { 1 } else { -1 }));
         Ok(Some(None))
     })
@@ -125,14 +125,12 @@ pub(in crate::commands) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `HTTL key FIELDS count field ...` and its variants. Replies for each field with -2 if it is
 /// absent, -1 if it has no expiry, or `of(expiry, now)`, with both arguments in milliseconds.
-fn reply_expiries(call: &mut KeyCall<'_, '_>, of: fn(u64, u64) -> u64) -> Result {
+fn reply_expiries(call: &mut KeyCall<'_, '_>, convert: fn(u64, u64) -> u64) -> Result {
     let now = call.shard.now().as_millis();
-    change_each(call, only_fields(&call.arguments[2..])?, |reply, field| {
-        reply.integer(
-            field.map_or(-2, |it| {
-                it.expires_at.map_or(-1, |at| of(at.as_millis(), now).cast_signed())
-            }),
-        );
+    update_each_field(call, only_fields(&call.arguments[2..])?, |reply, field| {
+        reply.integer(field.map_or(-2, |it| {
+            it.expires_at.map_or(-1, |at| convert(at.as_millis(), now).cast_signed())
+        }));
         Ok(None)
     })
 }
@@ -157,17 +155,17 @@ pub(in crate::commands) fn expire_time_millis(call: &mut KeyCall<'_, '_>) -> Res
 /// `Some(None)` removes the expiry.
 fn get_and_expire(
     call: &mut KeyCall<'_, '_>,
-    names: Words<'_>,
+    names: Args<'_>,
     new: Option<Option<WallTime>>,
 ) -> Result {
     let mut budget = ReplyBudget::for_names(&call.shard.read_hash(call.key)?, call.arguments.len());
-    change_each(call, names, |reply, field| budget.value(reply, field).map(|()| new))
+    update_each_field(call, names, |reply, field| budget.value(reply, field).map(|()| new))
 }
 
 /// `HGETDEL key FIELDS count field ...`
 pub(in crate::commands) fn get_delete(call: &mut KeyCall<'_, '_>) -> Result {
     get_and_expire(call, only_fields(&call.arguments[2..])?, Some(Some(WallTime::EPOCH)))?;
-    call.shard.note_nothing_deleted();
+    call.shard.record_nothing_deleted();
     Ok(())
 }
 
@@ -176,9 +174,9 @@ pub(in crate::commands) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let (options, names) = split_fields(&call.arguments[2..], 1)?;
     let new = match options {
         [] => None,
-        [word] if is_word(word, "PERSIST") => Some(None),
-        [word, amount] => {
-            let unit = Unit::of_option(word).ok_or(Failure::Syntax)?;
+        [arg] if is_word(arg, "PERSIST") => Some(None),
+        [arg, amount] => {
+            let unit = Unit::of_option(arg).ok_or(Failure::Syntax)?;
             Some(Some(parse_time(unit, amount, call.shard.now(), b"hgetex")?))
         }
         _ => return Err(Failure::Syntax),
@@ -197,17 +195,17 @@ struct SetOptions {
     expires_at: Option<Option<WallTime>>,
 }
 
-fn parse_set(words: Words<'_>, now: WallTime) -> Result<SetOptions> {
-    let (mut options, mut rest) = (SetOptions::default(), words.iter());
-    while let Some(word) = rest.next() {
-        let is_repeated = if is_word(word, "NX") || is_word(word, "XX") {
-            options.needs_key.replace(is_word(word, "XX")).is_some()
-        } else if is_word(word, "FNX") || is_word(word, "FXX") {
-            options.needs_fields.replace(is_word(word, "FXX")).is_some()
-        } else if is_word(word, "KEEPTTL") {
+fn parse_set_options(args: Args<'_>, now: WallTime) -> Result<SetOptions> {
+    let (mut options, mut rest) = (SetOptions::default(), args.iter());
+    while let Some(arg) = rest.next() {
+        let is_repeated = if is_word(arg, "NX") || is_word(arg, "XX") {
+            options.needs_key.replace(is_word(arg, "XX")).is_some()
+        } else if is_word(arg, "FNX") || is_word(arg, "FXX") {
+            options.needs_fields.replace(is_word(arg, "FXX")).is_some()
+        } else if is_word(arg, "KEEPTTL") {
             options.expires_at.replace(None).is_some()
         } else {
-            let (unit, amount) = Unit::of_option(word).zip(rest.next()).ok_or(Failure::Syntax)?;
+            let (unit, amount) = Unit::of_option(arg).zip(rest.next()).ok_or(Failure::Syntax)?;
             options.expires_at.replace(Some(parse_time(unit, amount, now, b"hsetex")?)).is_some()
         };
         if is_repeated {
@@ -224,17 +222,20 @@ fn parse_set(words: Words<'_>, now: WallTime) -> Result<SetOptions> {
 pub(in crate::commands) fn set_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
     let (options, pairs) = split_fields(&call.arguments[2..], 2)?;
-    let SetOptions { needs_key, needs_fields, expires_at } = parse_set(options, now)?;
+    let SetOptions { needs_key, needs_fields, expires_at } = parse_set_options(options, now)?;
     let (pairs, fields) = (pairs.as_chunks::<2>().0, call.shard.read_hash(call.key)?);
-    let holds = needs_key.is_none_or(|needs| needs == (fields.live_count(now) > 0))
-        && needs_fields.is_none_or(|needs| {
-            pairs.iter().all(|[name, _]| needs == fields.get(name, now).is_some())
+    let holds = needs_key.is_none_or(|must_exist| must_exist == (fields.live_count(now) > 0))
+        && needs_fields.is_none_or(|must_exist| {
+            pairs.iter().all(|[name, _]| must_exist == fields.get(name, now).is_some())
         });
     if holds {
         let edit = |&[name, value]: &[_; 2]| {
-            let kept = || fields.get(name, now)?.expires_at;
-            let field =
-                Field { name, value, expires_at: expires_at.and_then(|at| at.or_else(kept)) };
+            let current_expiry = || fields.get(name, now)?.expires_at;
+            let field = Field {
+                name,
+                value,
+                expires_at: expires_at.and_then(|at| at.or_else(current_expiry)),
+            };
             if field.is_live(now) { Edit::Set(field) } else { Edit::Remove(name) }
         };
         let mut edits = pairs.iter().map(edit).collect();

@@ -21,14 +21,14 @@ type Result<T = ()> = std::result::Result<T, Failure>;
 /// The work charged for one field of a reply, in addition to its bytes.
 const FIELD_WORK: usize = 32;
 
-/// HSCAN returns a hash in pages of at least this many fields, and in at most `SCAN_PART_COUNT_MAX`
+/// HSCAN returns a hash in pages of at least this many fields, and in at most `SCAN_PAGE_COUNT_MAX`
 /// pages.
 const SCAN_FIELD_COUNT_MIN: usize = 512;
-const SCAN_PART_COUNT_MAX: usize = 32;
-/// Step budget for matching the HSCAN pattern: a few milliseconds, plus `MATCH_STEPS_BYTE` for each
+const SCAN_PAGE_COUNT_MAX: usize = 32;
+/// Step budget for matching the HSCAN pattern: a few milliseconds, plus `MATCH_STEPS_PER_BYTE` for each
 /// byte of a field name.
 const MATCH_STEPS_MAX: u64 = 5_000_000;
-const MATCH_STEPS_BYTE: u64 = 8;
+const MATCH_STEPS_PER_BYTE: u64 = 8;
 
 /// Runs `reply` on the fields of the call's key and charges the work.
 #[inline]
@@ -36,9 +36,9 @@ fn reply_with_fields(
     call: &mut KeyCall<'_, '_>,
     reply: impl FnOnce(&mut Reply<'_>, Fields<'_>, WallTime) -> Result,
 ) -> Result {
-    let (now, before) = (call.shard.now(), call.reply.buffer().len());
+    let (now, start_len) = (call.shard.now(), call.reply.buffer().len());
     let result = reply(&mut call.reply, call.shard.read_hash(call.key)?, now);
-    call.shard.effort().add(4 * (call.reply.buffer().len() - before));
+    call.shard.effort().add(4 * (call.reply.buffer().len() - start_len));
     result
 }
 
@@ -57,8 +57,8 @@ impl ReplyBudget {
     }
 
     fn take(&mut self, bytes: usize) -> Result {
-        let left = self.0.checked_sub(bytes.saturating_add(FIELD_WORK));
-        self.0 = left.ok_or_else(|| {
+        let remaining = self.0.checked_sub(bytes.saturating_add(FIELD_WORK));
+        self.0 = remaining.ok_or_else(|| {
             Failure::text("ERR the reply would be too long because it repeats fields")
         })?;
         Ok(())
@@ -219,13 +219,13 @@ pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
 }
 
 /// Parses the count and the `WITHVALUES` option of HRANDFIELD.
-fn parse_random(words: &[&[u8]]) -> Result<Option<(i64, bool)>> {
-    let Some((count, rest)) = words.split_first() else { return Ok(None) };
+fn parse_random(args: &[&[u8]]) -> Result<Option<(i64, bool)>> {
+    let Some((count, rest)) = args.split_first() else { return Ok(None) };
     let count = integer(count)?;
     let has_values = match rest {
         _ if count == i64::MIN => return Err(Failure::text("ERR value is out of range")),
         [] => false,
-        [word] if is_word(word, "WITHVALUES") => true,
+        [arg] if is_word(arg, "WITHVALUES") => true,
         _ => return Err(Failure::Syntax),
     };
     if has_values && count.abs() > i64::MAX / 2 {
@@ -251,26 +251,26 @@ pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
             }
             return Ok(());
         };
-        let wanted = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
+        let sample_size = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
         let indexes: Vec<usize> = if count < 0 && len > 0 {
-            ReplyBudget(budget.0).take(wanted.saturating_mul(FIELD_WORK))?;
-            std::iter::repeat_with(|| rng.usize(..len)).take(wanted).collect()
-        } else if wanted >= len {
+            ReplyBudget(budget.0).take(sample_size.saturating_mul(FIELD_WORK))?;
+            std::iter::repeat_with(|| rng.usize(..len)).take(sample_size).collect()
+        } else if sample_size >= len {
             (0..len).collect()
         } else {
             // Floyd's sampling algorithm (Bentley, "A sample of brilliance", 1987).
             let mut chosen = BTreeSet::new();
-            (len - wanted..len)
+            (len - sample_size..len)
                 .for_each(|last| _ = chosen.insert(rng.usize(..=last)) || chosen.insert(last));
             chosen.into_iter().collect()
         };
-        let are_pairs = has_values && reply.protocol() == Protocol::Resp3;
-        reply.array(indexes.len() * if has_values && !are_pairs { 2 } else { 1 });
+        let is_nested = has_values && reply.protocol() == Protocol::Resp3;
+        reply.array(indexes.len() * if has_values && !is_nested { 2 } else { 1 });
         for field in indexes.into_iter().map(at) {
             if count < 0 {
                 budget.take(field.name.len() + if has_values { field.value.len() } else { 0 })?;
             }
-            if are_pairs {
+            if is_nested {
                 reply.array(2);
             }
             reply.bulk(field.name);
@@ -283,21 +283,21 @@ pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
 }
 
 /// The options of HSCAN.
-struct Scan<'a> {
+struct ScanOptions<'a> {
     pattern: Option<&'a [u8]>,
     count: usize,
     has_values: bool,
 }
 
-fn parse_scan<'a>(words: &[&'a [u8]]) -> Result<Scan<'a>> {
+fn parse_scan<'a>(args: &[&'a [u8]]) -> Result<ScanOptions<'a>> {
     let (mut scan, mut rest) =
-        (Scan { pattern: None, count: 0, has_values: true }, words.iter().copied());
-    while let Some(word) = rest.next() {
-        if is_word(word, "NOVALUES") {
+        (ScanOptions { pattern: None, count: 0, has_values: true }, args.iter().copied());
+    while let Some(arg) = rest.next() {
+        if is_word(arg, "NOVALUES") {
             scan.has_values = false;
-        } else if is_word(word, "MATCH") {
+        } else if is_word(arg, "MATCH") {
             scan.pattern = Some(rest.next().ok_or(Failure::Syntax)?);
-        } else if is_word(word, "COUNT") {
+        } else if is_word(arg, "COUNT") {
             let count = usize::try_from(integer(rest.next().ok_or(Failure::Syntax)?)?).ok();
             scan.count = count.filter(|count| *count > 0).ok_or(Failure::Syntax)?;
         } else {
@@ -320,21 +320,21 @@ pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
     let (options, effort) = (&call.arguments[3..], call.shard.effort().clone());
     reply_with_fields(call, |reply, fields, now| {
         let scan = parse_scan(if fields.stored_count() == 0 { &[] } else { options })?;
-        let part_count = fields.stored_count() / scan.count.max(SCAN_FIELD_COUNT_MIN);
+        let page_count = fields.stored_count() / scan.count.max(SCAN_FIELD_COUNT_MIN);
         let end =
-            cursor.saturating_add(END.div_ceil(part_count.clamp(1, SCAN_PART_COUNT_MAX) as u64));
-        let is_whole = cursor == 0 && end >= END;
-        let (mut found, mut steps) = (Vec::new(), MATCH_STEPS_MAX);
+            cursor.saturating_add(END.div_ceil(page_count.clamp(1, SCAN_PAGE_COUNT_MAX) as u64));
+        let is_single_page = cursor == 0 && end >= END;
+        let (mut matched, mut steps) = (Vec::new(), MATCH_STEPS_MAX);
         for field in fields
             .live(now)
-            .filter(|it| is_whole || (cursor..end).contains(&(xxh3_64(it.name) >> 32)))
+            .filter(|it| is_single_page || (cursor..end).contains(&(xxh3_64(it.name) >> 32)))
         {
-            steps += MATCH_STEPS_BYTE * field.name.len() as u64;
+            steps += MATCH_STEPS_PER_BYTE * field.name.len() as u64;
             match scan
                 .pattern
                 .map_or(Some(true), |it| glob::matches_within(it, field.name, &mut steps))
             {
-                Some(matches) => found.extend(matches.then_some(field)),
+                Some(matches) => matched.extend(matches.then_some(field)),
                 None => {
                     return Err(Failure::text(
                         "ERR matching the fields against this pattern takes too long",
@@ -348,8 +348,8 @@ pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
         );
         reply.array(2);
         reply.bulk(itoa::Buffer::new().format(if end >= END { 0 } else { end }).as_bytes());
-        reply.array(found.len() * (1 + usize::from(scan.has_values)));
-        for field in found {
+        reply.array(matched.len() * (1 + usize::from(scan.has_values)));
+        for field in matched {
             reply.bulk(field.name);
             if scan.has_values {
                 reply.bulk(field.value);

@@ -144,7 +144,7 @@ impl ReplyScanner {
                     return Ok(None);
                 }
             };
-            self.pass(&element)?;
+            self.consume(&element)?;
         }
         let kind = self.kind.expect("the last value is not an attribute");
         let scanned = ScannedReply { len: self.position, kind };
@@ -153,7 +153,7 @@ impl ReplyScanner {
     }
 
     #[inline]
-    fn pass(&mut self, element: &Element) -> Result<(), ReplyError> {
+    fn consume(&mut self, element: &Element) -> Result<(), ReplyError> {
         // If one value remains and it is not an attribute, it is the reply itself.
         if self.values_left == 1 && self.kind.is_none() && element.tag != b'|' {
             self.kind = Some(element.kind());

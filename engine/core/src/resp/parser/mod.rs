@@ -110,14 +110,14 @@ impl Parser {
             return self.resume(input, limits, arguments);
         }
         arguments.clear();
-        let cursor = skim(input, limits, arguments);
+        let cursor = parse_fast(input, limits, arguments);
         if cursor.position > 0 && cursor.remaining == 0 {
             return Ok(Step::Request { consumed: cursor.position });
         }
         self.start(cursor, input, limits, arguments)
     }
 
-    /// Continues from where [`skim`] stopped.
+    /// Continues from where [`parse_fast`] stopped.
     #[inline(never)]
     fn start(
         &mut self,
@@ -167,7 +167,7 @@ impl Parser {
 /// The fast path for up to nine short arguments that have all arrived. Reads as far as it can and
 /// leaves everything else, including errors, to [`Cursor::advance`].
 #[inline]
-fn skim(input: &[u8], limits: &Limits, arguments: &mut Arguments) -> Cursor {
+fn parse_fast(input: &[u8], limits: &Limits, arguments: &mut Arguments) -> Cursor {
     let [b'*', count @ b'1'..=b'9', b'\r', b'\n', ..] = *input else {
         return Cursor::START;
     };

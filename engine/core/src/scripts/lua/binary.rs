@@ -164,10 +164,10 @@ fn pack(call: &Call<'_>) -> Result<LuaString> {
             b'x' => out.push(0),
             b'c' | b's' => {
                 let text = call.string(position)?.as_bytes();
-                let taken = if size == 0 { Some(&text[..]) } else { text.get(..size) };
-                let taken = taken.ok_or_else(|| call.bad_argument(position, "string too short"))?;
-                call.context.check_buffer(start + taken.len())?;
-                out.extend_from_slice(taken);
+                let bytes = if size == 0 { Some(&text[..]) } else { text.get(..size) };
+                let bytes = bytes.ok_or_else(|| call.bad_argument(position, "string too short"))?;
+                call.context.check_buffer(start + bytes.len())?;
+                out.extend_from_slice(bytes);
                 out.extend((option == b's').then_some(0));
                 continue;
             }

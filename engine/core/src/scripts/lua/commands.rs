@@ -52,11 +52,11 @@ pub(super) struct Commands<'a, 's> {
 pub(super) trait Host {
     /// Runs a command, and replaces `out` with its reply. Returns false if the writes of the script
     /// have become too large.
-    fn call(&mut self, words: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> bool;
+    fn call(&mut self, args: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> bool;
 
     /// Returns true if the user may send a command. Fails if the command is unknown or has the
     /// wrong number of arguments.
-    fn is_permitted(&self, words: &[&[u8]]) -> Result<bool>;
+    fn is_permitted(&self, args: &[&[u8]]) -> Result<bool>;
 }
 
 impl<'a, 's> Commands<'a, 's> {
@@ -66,8 +66,8 @@ impl<'a, 's> Commands<'a, 's> {
         access: Access,
     ) -> Self {
         // A script can always rename or copy a value of the maximum size.
-        let own_bytes_max = MEMORY_BYTES_MAX.max(scope.value_bytes_max().saturating_mul(2));
-        let write_set_bytes_max = scope.write_set_bytes().saturating_add(own_bytes_max);
+        let script_bytes_max = MEMORY_BYTES_MAX.max(scope.value_bytes_max().saturating_mul(2));
+        let write_set_bytes_max = scope.write_set_bytes().saturating_add(script_bytes_max);
         Self {
             scope,
             keys: DeclaredKeys { keys, sorted: None },
@@ -78,42 +78,42 @@ impl<'a, 's> Commands<'a, 's> {
         }
     }
 
-    fn run(&mut self, words: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> Result {
-        let Some(name) = words.first() else {
+    fn run(&mut self, args: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> Result {
+        let Some(name) = args.first() else {
             return Err(Failure::text("ERR Please specify at least one argument for this call"));
         };
-        let command = command_of(name, || words.get(1).copied());
+        let command = command_of(name, || args.get(1).copied());
         let command = command.filter(|command| !command.has(Flag::Internal));
         let command =
             command.ok_or_else(|| Failure::text("ERR Unknown command called from script"))?;
-        if !command.takes(words.len()) {
+        if !command.takes(args.len()) {
             return Err(Failure::text("ERR Wrong number of args calling command from script"));
         }
         if !command.runs_in_transaction() || command.is_script() {
-            return self.run_keyless(command, words, &mut Reply::new(out, protocol));
+            return self.run_keyless(command, args, &mut Reply::new(out, protocol));
         }
         if self.access == Access::Read && command.has(Flag::Write) {
             return Err(Failure::text(
                 "ERR Write commands are not allowed from read-only scripts.",
             ));
         }
-        if !command.keys_of(words).iter().all(|key| self.keys.contains(key)) {
+        if !command.keys_of(args).iter().all(|key| self.keys.contains(key)) {
             return Err(Failure::text(
                 "ERR Script attempted to access a key that is not among its KEYS",
             ));
         }
-        Ok(run_request(command, words, self.scope, protocol, out)?)
+        Ok(run_request(command, args, self.scope, protocol, out)?)
     }
 
     /// Runs the commands that need neither a connection nor other cores.
-    fn run_keyless(&mut self, command: &Command, words: &[&[u8]], reply: &mut Reply<'_>) -> Result {
+    fn run_keyless(&mut self, command: &Command, args: &[&[u8]], reply: &mut Reply<'_>) -> Result {
         if !matches!(command.name, "ping" | "echo" | "select" | "time") {
             return Err(Failure::text("ERR This command is not allowed from script"));
         }
-        if let Some(refusal) = self.scope.refusal(command, words) {
+        if let Some(refusal) = self.scope.refusal(command, args) {
             return Err(refusal);
         }
-        match (command.name, &words[1..]) {
+        match (command.name, &args[1..]) {
             ("ping", []) => reply.simple("PONG"),
             ("ping" | "echo", [message]) => reply.bulk(message),
             ("select", [index]) if integer(index)? == 0 => reply.ok(),
@@ -133,9 +133,9 @@ impl<'a, 's> Commands<'a, 's> {
 }
 
 impl Host for Commands<'_, '_> {
-    fn call(&mut self, words: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> bool {
+    fn call(&mut self, args: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> bool {
         out.clear();
-        if let Err(failure) = self.run(words, protocol, out) {
+        if let Err(failure) = self.run(args, protocol, out) {
             self.must_wait |= failure == Failure::Store(Error::Busy);
             out.clear();
             Reply::new(out, protocol).error(failure);
@@ -143,10 +143,10 @@ impl Host for Commands<'_, '_> {
         self.scope.write_set_bytes() <= self.write_set_bytes_max
     }
 
-    fn is_permitted(&self, words: &[&[u8]]) -> Result<bool> {
-        match words.first().and_then(|name| command_of(name, || words.get(1).copied())) {
-            Some(command) if command.takes(words.len()) => {
-                Ok(self.scope.is_permitted(command, words))
+    fn is_permitted(&self, args: &[&[u8]]) -> Result<bool> {
+        match args.first().and_then(|name| command_of(name, || args.get(1).copied())) {
+            Some(command) if command.takes(args.len()) => {
+                Ok(self.scope.is_permitted(command, args))
             }
             Some(_) => Err(Failure::text("ERR Wrong number of args for server.acl_check_cmd()")),
             None => Err(Failure::text("ERR Invalid command passed to server.acl_check_cmd()")),

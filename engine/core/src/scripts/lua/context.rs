@@ -81,8 +81,8 @@ impl Context {
     /// Counts bytes that are copied out of the interpreter. Aborts the script beyond
     /// [`OUTPUT_BYTES_MAX`].
     pub(super) fn count_output(&self, len: usize) -> Result<()> {
-        let left = self.output_bytes_left.get().checked_sub(len);
-        self.output_bytes_left.set(left.ok_or_else(|| self.abort(TOO_MUCH_MEMORY))?);
+        let remaining = self.output_bytes_left.get().checked_sub(len);
+        self.output_bytes_left.set(remaining.ok_or_else(|| self.abort(TOO_MUCH_MEMORY))?);
         Ok(())
     }
 

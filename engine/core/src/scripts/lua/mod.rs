@@ -79,7 +79,7 @@ fn failure(error: &mlua::Error) -> Failure {
 }
 
 /// Returns the failure for a script that raised `error`, which may be any Lua value, at `line`.
-fn raised(script: &[u8], error: &Value, line: Option<u32>) -> mlua::Result<Failure> {
+fn raised_failure(script: &[u8], error: &Value, line: Option<u32>) -> mlua::Result<Failure> {
     let message = match (error, number_of(error)) {
         (Value::Error(error), _) => return Ok(failure(error)),
         (Value::String(message), _) if message.as_bytes().ends_with(OUT_OF_MEMORY.as_bytes()) => {
@@ -156,12 +156,12 @@ impl Interpreter {
 }
 
 /// Runs `work` with this core's interpreter.
-fn with<T>(
+fn with_lua<T>(
     clock: &Rc<dyn Clock>,
     work: impl FnOnce(&mut Interpreter) -> mlua::Result<T>,
 ) -> Result<T> {
-    LUA.with_borrow_mut(|place| {
-        let mut interpreter = match place.take() {
+    LUA.with_borrow_mut(|slot| {
+        let mut interpreter = match slot.take() {
             Some(interpreter) => interpreter,
             None => Interpreter::new(clock).map_err(|error| failure(&error))?,
         };
@@ -177,7 +177,7 @@ fn with<T>(
                 return result;
             }
         }
-        *place = Some(interpreter);
+        *slot = Some(interpreter);
         result
     })
 }
@@ -189,7 +189,7 @@ fn with<T>(
 /// Returns the error reply for an invalid shebang, a syntax error, or a script larger than 256 KiB.
 pub fn check(clock: &Rc<dyn Clock>, script: &[u8]) -> Result {
     let (_, source) = split_shebang(script)?;
-    with(clock, |interpreter| interpreter.compile(source).map(drop))
+    with_lua(clock, |interpreter| interpreter.compile(source).map(drop))
 }
 
 /// Runs a script. Its only lasting effects are its writes and its reply or error.
@@ -203,13 +203,13 @@ pub(super) fn run(
     let (access, source) = split_shebang(script)?;
     let clock = Rc::clone(scope.effort().clock());
     let mut commands = Commands::new(scope, keys, access);
-    let result = with(&clock, |interpreter| {
+    let result = with_lua(&clock, |interpreter| {
         let function = interpreter.compile(source)?;
         let Interpreter { lua, runner, context, .. } = &*interpreter;
-        let list = |words: &[&[u8]]| {
-            lua.create_sequence_from(words.iter().map(LuaString::wrap)).map(Value::Table)
+        let list = |args: &[&[u8]]| {
+            lua.create_sequence_from(args.iter().map(LuaString::wrap)).map(Value::Table)
         };
-        let bytes = keys.iter().chain(arguments).map(|word| word.len() + 1).sum();
+        let bytes = keys.iter().chain(arguments).map(|arg| arg.len() + 1).sum();
         copy_in(lua, bytes, || interpreter.set_arguments([list(keys)?, list(arguments)?]))?;
         commands.scope.script_time_limit = Some(Rc::clone(&context.time_limit));
         let (has_succeeded, value, line): (bool, Value, _) =
@@ -218,7 +218,7 @@ pub(super) fn run(
             // Writing the reply allocates only the names of the fields that it looks up.
             copy_in(lua, 0, || write(reply, &value, 0, context)).map(Ok)
         } else {
-            raised(script, &value, line).map(Err)
+            raised_failure(script, &value, line).map(Err)
         }
     });
     commands.scope.script_time_limit = None;

@@ -30,7 +30,7 @@ fn pack(call: &Call<'_>) -> Result<LuaString> {
     call.lua.create_string(out)
 }
 
-fn written<T, E: std::fmt::Debug>(result: std::result::Result<T, E>) {
+fn expect_written<T, E: std::fmt::Debug>(result: std::result::Result<T, E>) {
     result.expect("writing to a vector cannot fail");
 }
 
@@ -42,16 +42,16 @@ fn pack_value(call: &Call<'_>, value: &Value, depth: usize, out: &mut Vec<u8>) -
     call.context.check_buffer(out.len())?;
     match (value, number_of(value)) {
         (_, Some(number)) => pack_number(number, out),
-        (Value::Boolean(value), _) => written(encode::write_bool(out, *value)),
+        (Value::Boolean(value), _) => expect_written(encode::write_bool(out, *value)),
         // Use `str` even for invalid UTF-8, because lua-cmsgpack cannot read the `bin` type.
         (Value::String(text), _) => {
-            written(encode::write_str_len(out, length(text.as_bytes().len())));
+            expect_written(encode::write_str_len(out, length(text.as_bytes().len())));
             out.extend_from_slice(&text.as_bytes());
         }
         (Value::Table(table), _) if depth < PACK_DEPTH_MAX => {
             pack_table(call, table, depth + 1, out)?;
         }
-        _ => written(encode::write_nil(out)),
+        _ => expect_written(encode::write_nil(out)),
     }
     Ok(())
 }
@@ -60,22 +60,22 @@ fn pack_value(call: &Call<'_>, value: &Value, depth: usize, out: &mut Vec<u8>) -
 fn pack_number(number: f64, out: &mut Vec<u8>) {
     const INTEGER_END: f64 = (1_u64 << 63) as f64;
     if number.fract() == 0.0 && (-INTEGER_END..INTEGER_END).contains(&number) {
-        written(encode::write_sint(out, truncate(number)));
+        expect_written(encode::write_sint(out, truncate(number)));
     } else if f64::from(number as f32) == number {
-        written(encode::write_f32(out, number as f32));
+        expect_written(encode::write_f32(out, number as f32));
     } else {
-        written(encode::write_f64(out, number));
+        expect_written(encode::write_f64(out, number));
     }
 }
 
 fn pack_table(call: &Call<'_>, table: &Table, depth: usize, out: &mut Vec<u8>) -> Result<()> {
     let shape = call.shape_of(table)?;
     if shape.last_index == Some(shape.count) {
-        written(encode::write_array_len(out, length(shape.count)));
+        expect_written(encode::write_array_len(out, length(shape.count)));
         return (1..=shape.count)
             .try_for_each(|index| pack_value(call, &table.raw_get(index)?, depth, out));
     }
-    written(encode::write_map_len(out, length(shape.count)));
+    expect_written(encode::write_map_len(out, length(shape.count)));
     table.pairs::<Value, Value>().try_for_each(|pair| {
         let (key, value) = pair?;
         pack_value(call, &key, depth, out).and_then(|()| pack_value(call, &value, depth, out))
@@ -159,13 +159,13 @@ impl<'a> Input<'a> {
             Marker::I64 => i64::from_be_bytes(self.array()?) as f64,
             Marker::F32 => f32::from_be_bytes(self.array()?).into(),
             Marker::F64 => f64::from_be_bytes(self.array()?),
-            marker => return self.counted(marker, depth),
+            marker => return self.length_prefixed(marker, depth),
         };
         Ok(Value::Number(number))
     }
 
     /// Reads a string, array or map. `bin` is accepted because GridKV 0.2.0 wrote it.
-    fn counted(&mut self, marker: Marker, depth: usize) -> Result<Value> {
+    fn length_prefixed(&mut self, marker: Marker, depth: usize) -> Result<Value> {
         let count = match marker {
             Marker::FixStr(count) | Marker::FixArray(count) | Marker::FixMap(count) => count.into(),
             Marker::Str8 | Marker::Bin8 => self.unsigned(1)?,

@@ -21,7 +21,7 @@ use crate::scripts::cache::digest;
 pub(super) const GARBAGE_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of arguments of a command. Lua 5.1 can pass only slightly more than
 /// [`RESULT_COUNT_MAX`].
-const WORD_COUNT_MAX: usize = 4 * RESULT_COUNT_MAX;
+const ARG_COUNT_MAX: usize = 4 * RESULT_COUNT_MAX;
 /// Maximum logged length of a `redis.log` message, in bytes.
 const LOG_BYTES_MAX: usize = 1 << 10;
 
@@ -36,18 +36,18 @@ pub(super) fn copy_in<T>(lua: &Lua, bytes: usize, make: impl FnOnce() -> Result<
         return make();
     }
     lua.set_memory_limit(0)?;
-    let made = make();
+    let created = make();
     lua.set_memory_limit(MEMORY_BYTES_MAX)?;
-    made
+    created
 }
 
 /// An argument of a command.
-enum Word {
+enum CommandArg {
     String(BorrowedBytes),
     Number(Vec<u8>),
 }
 
-impl Word {
+impl CommandArg {
     fn of(value: &LuaValue) -> Option<Self> {
         if let LuaValue::String(string) = value {
             return Some(Self::String(string.as_bytes()));
@@ -67,16 +67,16 @@ impl Word {
 }
 
 /// Calls `visit` with the arguments of a command, or returns the error reply if they are invalid.
-fn with_words<T>(
+fn with_args<T>(
     arguments: &MultiValue,
     visit: impl FnOnce(&[&[u8]]) -> T,
 ) -> std::result::Result<T, &'static str> {
-    if arguments.len() > WORD_COUNT_MAX {
+    if arguments.len() > ARG_COUNT_MAX {
         return Err("ERR Too many arguments for a command in a script");
     }
-    let words: Option<SmallVec<[Word; 4]>> = arguments.iter().map(Word::of).collect();
-    let words = words.ok_or("ERR Command arguments must be strings or integers")?;
-    Ok(visit(&words.iter().map(Word::bytes).collect::<SmallVec<[&[u8]; 8]>>()))
+    let args: Option<SmallVec<[CommandArg; 4]>> = arguments.iter().map(CommandArg::of).collect();
+    let args = args.ok_or("ERR Command arguments must be strings or integers")?;
+    Ok(visit(&args.iter().map(CommandArg::bytes).collect::<SmallVec<[&[u8]; 8]>>()))
 }
 
 /// Creates the function behind `redis.call` and `redis.pcall`. It returns the reply and whether
@@ -85,12 +85,12 @@ pub(super) fn call_function(lua: &Lua, context: Rc<Context>) -> Result<Function>
     let buffer = Cell::new(Vec::new());
     lua.create_function(move |lua, arguments: MultiValue| {
         let mut out = buffer.take();
-        let called = with_words(&arguments, |words| {
-            context.count_output(words.iter().map(|word| word.len()).sum())?;
-            let fits = HOST.with(|host| host.call(words, context.protocol.get(), &mut out));
+        let outcome = with_args(&arguments, |args| {
+            context.count_output(args.iter().map(|arg| arg.len()).sum())?;
+            let fits = HOST.with(|host| host.call(args, context.protocol.get(), &mut out));
             if fits { context.check() } else { Err(context.abort(TOO_MUCH_MEMORY)) }
         });
-        match called {
+        match outcome {
             Ok(result) => result?,
             Err(error) => return Ok((tagged(lua, "err", error)?, true)),
         }
@@ -148,8 +148,7 @@ pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
         )),
     })?;
     natives.add(lua, &library, "acl_check_cmd", |call| {
-        let checked =
-            with_words(&call.arguments, |words| HOST.with(|host| host.is_permitted(words)));
+        let checked = with_args(&call.arguments, |args| HOST.with(|host| host.is_permitted(args)));
         let checked = checked.map_err(str::to_owned).and_then(|it| it.map_err(|it| it.to_string()));
         checked.map_err(|error| Error::runtime(error.trim_start_matches("ERR ")))
     })?;
@@ -179,8 +178,8 @@ fn log(call: &Call<'_>) -> Result<()> {
     if tracing::enabled!(tracing::Level::DEBUG) {
         let mut message = Vec::new();
         for part in (2..=call.arguments.len()).flat_map(|position| call.string(position)) {
-            let free = LOG_BYTES_MAX.saturating_sub(message.len());
-            message.extend(part.as_bytes().iter().chain(b" ").take(free));
+            let capacity = LOG_BYTES_MAX.saturating_sub(message.len());
+            message.extend(part.as_bytes().iter().chain(b" ").take(capacity));
         }
         tracing::debug!(script_level = level, text = ?text(message.trim_ascii_end()), "redis.log");
     }

@@ -21,9 +21,9 @@ const GET_TIMEOUT: Duration = Duration::from_secs(10);
 const POST_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// A connection to a node, with or without TLS.
-pub(super) trait Wire: Read + Write {}
+pub(super) trait NodeStream: Read + Write {}
 
-impl<T: Read + Write> Wire for T {}
+impl<T: Read + Write> NodeStream for T {}
 
 /// Connects to `[USER@]HOST:PORT`, using TLS if it is prefixed with `scheme`, or to
 /// `[USER@]unix:PATH`. Returns the user and the connection.
@@ -35,25 +35,25 @@ pub(super) fn connect<'a>(
     address: &'a str,
     scheme: &str,
     timeout: Option<Duration>,
-) -> Result<(&'a str, Box<dyn Wire>), String> {
-    let secure = address.strip_prefix(scheme);
-    let bare = secure.unwrap_or(address);
-    let (user, address) = bare.rsplit_once('@').unwrap_or(("default", bare));
-    let failed = |error: std::io::Error| {
+) -> Result<(&'a str, Box<dyn NodeStream>), String> {
+    let tls_address = address.strip_prefix(scheme);
+    let without_scheme = tls_address.unwrap_or(address);
+    let (user, address) = without_scheme.rsplit_once('@').unwrap_or(("default", without_scheme));
+    let connect_error = |error: std::io::Error| {
         format!(
             "cannot connect to {address}: {error}; check that the node is running at that address"
         )
     };
     if let Some(path) = address.strip_prefix("unix:") {
-        let stream = UnixStream::connect(path).map_err(failed)?;
-        stream.set_read_timeout(timeout).map_err(failed)?;
-        stream.set_write_timeout(timeout).map_err(failed)?;
+        let stream = UnixStream::connect(path).map_err(connect_error)?;
+        stream.set_read_timeout(timeout).map_err(connect_error)?;
+        stream.set_write_timeout(timeout).map_err(connect_error)?;
         return Ok((user, Box::new(stream)));
     }
-    let stream = TcpStream::connect(address).map_err(failed)?;
-    stream.set_read_timeout(timeout).map_err(failed)?;
-    stream.set_write_timeout(timeout).map_err(failed)?;
-    if secure.is_none() {
+    let stream = TcpStream::connect(address).map_err(connect_error)?;
+    stream.set_read_timeout(timeout).map_err(connect_error)?;
+    stream.set_write_timeout(timeout).map_err(connect_error)?;
+    if tls_address.is_none() {
         return Ok((user, Box::new(stream)));
     }
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host.trim_matches(['[', ']']));
@@ -89,27 +89,30 @@ pub(super) fn admin_address(matches: &ArgMatches) -> Result<String, String> {
     let bound = field("admin_address:").and_then(|it| it.parse::<SocketAddr>().ok());
     let bound = bound.ok_or_else(|| format!("{node} has no admin port: start it with --admin"))?;
     let scheme = if field("admin_tls:") == Some("1") { "https://" } else { "" };
-    let bare = node.trim_start_matches("tls://");
-    let (user, place) = bare.split_at(bare.rfind('@').map_or(0, |at| at + 1));
-    Ok(format!("{scheme}{user}{}", reachable_address(bound, place)?))
+    let without_scheme = node.trim_start_matches("tls://");
+    let (user, node_address) =
+        without_scheme.split_at(without_scheme.rfind('@').map_or(0, |at| at + 1));
+    Ok(format!("{scheme}{user}{}", reachable_address(bound, node_address)?))
 }
 
 /// Returns the address at which this machine can reach a port that is `bound` on the host of
-/// `place`.
-fn reachable_address(bound: SocketAddr, place: &str) -> Result<String, String> {
-    let Some((host, _)) = place.rsplit_once(':').filter(|_| !place.starts_with("unix:")) else {
+/// `node_address`.
+fn reachable_address(bound: SocketAddr, node_address: &str) -> Result<String, String> {
+    let Some((host, _)) =
+        node_address.rsplit_once(':').filter(|_| !node_address.starts_with("unix:"))
+    else {
         return Ok(bound.to_string());
     };
     let ips: Vec<IpAddr> =
-        place.to_socket_addrs().into_iter().flatten().map(|it| it.ip()).collect();
+        node_address.to_socket_addrs().into_iter().flatten().map(|it| it.ip()).collect();
     if bound.ip().is_unspecified() || ips.contains(&bound.ip()) {
         // Keep the host name, which the certificate is checked against.
         return Ok(format!("{host}:{}", bound.port()));
     }
-    let is_here = ips.iter().any(|ip| TcpListener::bind((*ip, 0)).is_ok());
-    if bound.ip().is_loopback() && !is_here {
+    let is_local = ips.iter().any(|ip| TcpListener::bind((*ip, 0)).is_ok());
+    if bound.ip().is_loopback() && !is_local {
         return Err(format!(
-            "the admin port of {place} listens only on {bound}; run this command on that machine"
+            "the admin port of {node_address} listens only on {bound}; run this command on that machine"
         ));
     }
     Ok(bound.to_string())
@@ -120,30 +123,31 @@ fn reachable_address(bound: SocketAddr, place: &str) -> Result<String, String> {
 /// # Errors
 ///
 /// Returns a one-line message.
-pub(super) fn ask(address: &str, method: &str, target: &str) -> Result<String, String> {
+pub(super) fn send_request(address: &str, method: &str, target: &str) -> Result<String, String> {
     let timeout = if method == "GET" { GET_TIMEOUT } else { POST_TIMEOUT };
     let (user, mut stream) = connect(address, "https://", Some(timeout))?;
-    let broken = |error: std::io::Error| format!("{address} did not respond: {error}");
-    let who = std::env::var("GRIDKV_PASSWORD").map_or_else(
+    let io_error = |error: std::io::Error| format!("{address} did not respond: {error}");
+    let authorization = std::env::var("GRIDKV_PASSWORD").map_or_else(
         |_| String::new(),
         |password| {
-            let plain = format!("{user}:{password}");
-            format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(plain))
+            let credentials = format!("{user}:{password}");
+            format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(credentials))
         },
     );
-    let request =
-        format!("{method} {target} HTTP/1.1\r\nHost: gridkv\r\n{who}Connection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).map_err(broken)?;
-    let mut answer = String::new();
+    let request = format!(
+        "{method} {target} HTTP/1.1\r\nHost: gridkv\r\n{authorization}Connection: close\r\n\r\n"
+    );
+    stream.write_all(request.as_bytes()).map_err(io_error)?;
+    let mut response = String::new();
     let mut bounded = (&mut stream).take(RESPONSE_BYTES_MAX);
-    bounded.read_to_string(&mut answer).map_err(broken)?;
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or((answer.as_str(), ""));
+    bounded.read_to_string(&mut response).map_err(io_error)?;
+    let (head, body) = response.split_once("\r\n\r\n").unwrap_or((response.as_str(), ""));
     if head.starts_with("HTTP/1.1 200") {
         return Ok(body.to_owned());
     }
     let reason = if body.is_empty() { head.lines().next().unwrap_or_default() } else { body };
-    let refuses = if method == "GET" { "returned an error" } else { "refused the request" };
-    Err(format!("{address} {refuses}: {}", reason.trim_end()))
+    let failure = if method == "GET" { "returned an error" } else { "refused the request" };
+    Err(format!("{address} {failure}: {}", reason.trim_end()))
 }
 
 #[cfg(test)]
@@ -152,14 +156,17 @@ mod tests {
 
     #[test]
     fn admin_address_resolves_to_the_named_host() {
-        for (bound, place, expected) in [
+        for (bound, node_address, expected) in [
             ("0.0.0.0:2", "192.0.2.77:1", Some("192.0.2.77:2")),
             ("198.51.100.1:2", "192.0.2.77:1", Some("198.51.100.1:2")),
             ("127.0.0.2:2", "127.0.0.1:1", Some("127.0.0.2:2")),
             ("127.0.0.1:2", "unix:/run/socket", Some("127.0.0.1:2")),
             ("127.0.0.1:2", "192.0.2.77:1", None),
         ] {
-            assert_eq!(reachable_address(bound.parse().unwrap(), place).ok().as_deref(), expected);
+            assert_eq!(
+                reachable_address(bound.parse().unwrap(), node_address).ok().as_deref(),
+                expected
+            );
         }
     }
 }

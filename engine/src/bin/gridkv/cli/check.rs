@@ -16,7 +16,7 @@ use gridkv_storage::directory::{Directory, TOPOLOGY};
 use gridkv_storage::file::{Damage, OfflineError, ShardReport, check_shard, has_only_logs};
 use serde_json::{Value, json};
 
-use super::{describe, flag, human, required, say};
+use super::{describe, flag, format_bytes, print_line, required};
 
 const DAMAGED: u8 = 1;
 const UNREADABLE: u8 = 2;
@@ -42,9 +42,9 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
         }
     };
     if matches.get_flag("json") {
-        say(&as_json(&reports).to_string());
+        print_line(&as_json(&reports).to_string());
     } else {
-        as_text(&reports).iter().for_each(|line| say(line));
+        as_text(&reports).iter().for_each(|line| print_line(line));
     }
     if reports.iter().all(|report| report.damages.is_empty()) {
         ExitCode::SUCCESS
@@ -59,8 +59,8 @@ fn open(path: &Path) -> Result<Directory, String> {
     } else {
         Directory::open(path).map(|directory| {
             // A cluster node derives its tokens from the cluster's secret.
-            let kept = std::fs::read(path.join(TOPOLOGY)).ok();
-            match kept.and_then(|kept| persisted_token_secret(&kept)) {
+            let persisted = std::fs::read(path.join(TOPOLOGY)).ok();
+            match persisted.and_then(|persisted| persisted_token_secret(&persisted)) {
                 Some(secret) => directory.with_token_secret(secret),
                 None => directory,
             }
@@ -86,13 +86,15 @@ fn check_logs(directory: &Directory) -> Result<Vec<ShardReport>, String> {
 fn check(directory: &Directory) -> Result<Vec<ShardReport>, String> {
     let thread_count = std::thread::available_parallelism().map_or(1, usize::from);
     let shards: Vec<u16> = (0..directory.shard_count()).collect();
-    let share = shards.len().div_ceil(thread_count);
+    let shards_per_thread = shards.len().div_ceil(thread_count);
     let reports: Result<Vec<_>, OfflineError> = std::thread::scope(|scope| {
         let check = |shards: &[u16]| {
             shards.iter().map(|shard| check_shard(directory, *shard)).collect::<Result<Vec<_>, _>>()
         };
-        let threads: Vec<_> =
-            shards.chunks(share).map(|shards| scope.spawn(move || check(shards))).collect();
+        let threads: Vec<_> = shards
+            .chunks(shards_per_thread)
+            .map(|shards| scope.spawn(move || check(shards)))
+            .collect();
         let joined = threads.into_iter().map(|it| it.join().expect("checking does not panic"));
         joined.collect()
     });
@@ -107,13 +109,13 @@ fn as_text(reports: &[ShardReport]) -> Vec<String> {
             report.shard,
             if report.damages.is_empty() { "intact" } else { "DAMAGED" },
             report.key_count,
-            human(report.payload_bytes),
+            format_bytes(report.payload_bytes),
             report.record_count,
             report.segment_count,
-            human(report.disk_bytes),
-            torn(report),
+            format_bytes(report.disk_bytes),
+            describe_torn_tail(report),
         ));
-        lines.extend(report.damages.iter().map(|damage| place(report.shard, damage)));
+        lines.extend(report.damages.iter().map(|damage| describe_damage(report.shard, damage)));
     }
     let damage_count: usize = reports.iter().map(|report| report.damages.len()).sum();
     let key_count: u64 = reports.iter().map(|report| report.key_count).sum();
@@ -128,14 +130,14 @@ fn as_text(reports: &[ShardReport]) -> Vec<String> {
 }
 
 /// Describes the torn tail left by a crash, which does not count as damage.
-fn torn(report: &ShardReport) -> String {
+fn describe_torn_tail(report: &ShardReport) -> String {
     match report.torn_bytes {
         0 => String::new(),
-        bytes => format!(", {} of unacknowledged writes", human(bytes)),
+        bytes => format!(", {} of unacknowledged writes", format_bytes(bytes)),
     }
 }
 
-fn place(shard: u16, damage: &Damage) -> String {
+fn describe_damage(shard: u16, damage: &Damage) -> String {
     let Damage { file, segment, offset, bytes, what } = damage;
     let segment = segment.map_or_else(|| "unknown".to_owned(), |it| it.to_string());
     format!(
@@ -159,6 +161,6 @@ fn as_json(reports: &[ShardReport]) -> Value {
             "damages": it.damages.iter().map(damage).collect::<Vec<_>>(),
         })
     };
-    let is_sound = reports.iter().all(|report| report.damages.is_empty());
-    json!({ "sound": is_sound, "shards": reports.iter().map(shard).collect::<Vec<_>>() })
+    let is_intact = reports.iter().all(|report| report.damages.is_empty());
+    json!({ "sound": is_intact, "shards": reports.iter().map(shard).collect::<Vec<_>>() })
 }

@@ -19,13 +19,13 @@ use rustyline::hint::Hinter;
 use rustyline::validate::Validator;
 use rustyline::{Config, Context, Editor, Helper};
 
-use super::admin::{Wire, connect, node_flag};
-use super::{flag, say};
+use super::admin::{NodeStream, connect, node_flag};
+use super::{flag, print_line};
 
 /// The consistency levels accepted by `GRIDKV CONSISTENCY` and `GRIDKV WITH`.
 const LEVELS: [&str; 4] = ["one", "quorum", "all", "linearizable"];
 /// Lines that contain one of these words may contain a password and are excluded from the history.
-const SECRET: [&str; 4] = ["auth", "hello", "acl", "requirepass"];
+const SENSITIVE_WORDS: [&str; 4] = ["auth", "hello", "acl", "requirepass"];
 const HISTORY_FILE: &str = ".gridkv_history";
 const CHUNK_BYTES: usize = 16 << 10;
 
@@ -46,17 +46,17 @@ pub(super) fn command() -> Command {
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     let address = super::required(matches, "node");
     let level = matches.get_one::<String>("level").map(String::as_str);
-    let words: Vec<&String> = matches.get_many("command").into_iter().flatten().collect();
-    let done = Connection::open(address, level).and_then(|connection| {
-        if !words.is_empty() {
-            return connection.run_one(&words);
+    let args: Vec<&String> = matches.get_many("command").into_iter().flatten().collect();
+    let result = Connection::open(address, level).and_then(|connection| {
+        if !args.is_empty() {
+            return connection.run_one(&args);
         }
         if std::io::stdin().is_terminal() {
             return connection.run_interactive(address);
         }
-        connection.run_all()
+        connection.run_stdin()
     });
-    match done {
+    match result {
         Ok(status) => status,
         Err(problem) => crate::fail(&problem),
     }
@@ -64,15 +64,15 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
 
 /// A blocking RESP connection to a node.
 struct Connection {
-    stream: Box<dyn Wire>,
-    unread: Vec<u8>,
+    stream: Box<dyn NodeStream>,
+    input_buffer: Vec<u8>,
 }
 
 impl Connection {
     /// Connects, authenticates, and sets the consistency level.
     fn open(address: &str, level: Option<&str>) -> Result<Self, String> {
         let (user, stream) = connect(address, "tls://", None)?;
-        let mut connection = Self { stream, unread: Vec::new() };
+        let mut connection = Self { stream, input_buffer: Vec::new() };
         let password = std::env::var("GRIDKV_PASSWORD").unwrap_or_default();
         let mut hello = vec!["HELLO", "3"];
         if !password.is_empty() {
@@ -86,17 +86,17 @@ impl Connection {
     }
 
     /// Sends a command and converts an error reply into an error.
-    fn expect(&mut self, words: &[&str]) -> Result<Value, String> {
-        match self.ask(words)? {
+    fn expect(&mut self, args: &[&str]) -> Result<Value, String> {
+        match self.call(args)? {
             Value::Error(text) => Err(String::from_utf8_lossy(&text).into_owned()),
             reply => Ok(reply),
         }
     }
 
-    fn ask<T: AsRef<[u8]>>(&mut self, words: &[T]) -> Result<Value, String> {
+    fn call<T: AsRef<[u8]>>(&mut self, args: &[T]) -> Result<Value, String> {
         let mut bytes = Vec::new();
-        let words: Vec<&[u8]> = words.iter().map(AsRef::as_ref).collect();
-        encode_command(&mut bytes, &words);
+        let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
+        encode_command(&mut bytes, &args);
         self.send(&bytes)?;
         self.reply()
     }
@@ -107,29 +107,29 @@ impl Connection {
 
     fn reply(&mut self) -> Result<Value, String> {
         loop {
-            let parsed = parse_reply(&self.unread).map_err(|error| error.to_string())?;
+            let parsed = parse_reply(&self.input_buffer).map_err(|error| error.to_string())?;
             if let Some((value, len)) = parsed {
-                self.unread.drain(..len);
+                self.input_buffer.drain(..len);
                 return Ok(value);
             }
             let mut chunk = [0; CHUNK_BYTES];
             match self.stream.read(&mut chunk) {
                 Ok(0) => return Err("the node closed the connection".to_owned()),
-                Ok(len) => self.unread.extend_from_slice(&chunk[..len]),
+                Ok(len) => self.input_buffer.extend_from_slice(&chunk[..len]),
                 Err(error) => return Err(format!("connection failed: {error}")),
             }
         }
     }
 
     /// Runs the command given on the command line. An error reply results in a failure exit status.
-    fn run_one(mut self, words: &[&String]) -> Result<ExitCode, String> {
-        let reply = self.ask(words)?;
-        say(&text_of(&reply));
-        let mut is_over = !is_subscription(words[0].as_bytes());
-        while !is_over {
+    fn run_one(mut self, args: &[&String]) -> Result<ExitCode, String> {
+        let reply = self.call(args)?;
+        print_line(&format_reply(&reply));
+        let mut is_finished = !is_subscription(args[0].as_bytes());
+        while !is_finished {
             match self.reply() {
-                Ok(message) => say(&text_of(&message)),
-                Err(_) => is_over = true,
+                Ok(message) => print_line(&format_reply(&message)),
+                Err(_) => is_finished = true,
             }
         }
         let has_failed = matches!(reply, Value::Error(_));
@@ -138,25 +138,25 @@ impl Connection {
 
     /// Runs one line. After a subscribe command, prints messages until the process is terminated.
     fn run_line(&mut self, line: &str) -> Result<Value, String> {
-        let words = match split_arguments(line) {
-            Ok(words) => words,
+        let args = match split_arguments(line) {
+            Ok(args) => args,
             Err(error) => {
                 // Report the syntax error locally, because the node would close the connection.
                 let reply = Value::Error(error.to_string().into_bytes());
-                say(&text_of(&reply));
+                print_line(&format_reply(&reply));
                 return Ok(reply);
             }
         };
-        let reply = self.ask(&words)?;
-        say(&text_of(&reply));
-        while words.first().is_some_and(|name| is_subscription(name)) {
-            say(&text_of(&self.reply()?));
+        let reply = self.call(&args)?;
+        print_line(&format_reply(&reply));
+        while args.first().is_some_and(|name| is_subscription(name)) {
+            print_line(&format_reply(&self.reply()?));
         }
         Ok(reply)
     }
 
     /// Runs each line of standard input.
-    fn run_all(mut self) -> Result<ExitCode, String> {
+    fn run_stdin(mut self) -> Result<ExitCode, String> {
         let mut status = ExitCode::SUCCESS;
         for line in std::io::stdin().lock().lines() {
             let line = line.map_err(|error| error.to_string())?;
@@ -172,8 +172,8 @@ impl Connection {
 
     /// Runs the interactive prompt.
     fn run_interactive(mut self, address: &str) -> Result<ExitCode, String> {
-        let mut names: Vec<String> = match self.ask(&["COMMAND", "LIST"]) {
-            Ok(Value::Array(names)) => names.iter().filter_map(name_of).collect(),
+        let mut names: Vec<String> = match self.call(&["COMMAND", "LIST"]) {
+            Ok(Value::Array(names)) => names.iter().filter_map(command_name).collect(),
             // The user may lack permission for `COMMAND LIST`.
             _ => Vec::new(),
         };
@@ -188,9 +188,9 @@ impl Connection {
             // The history file does not exist on first use.
             let _ = editor.load_history(history);
         }
-        let bare = address.rsplit_once('@').map_or(address, |(_, address)| address);
+        let prompt_address = address.rsplit_once('@').map_or(address, |(_, address)| address);
         loop {
-            let line = match editor.readline(&format!("{bare}> ")) {
+            let line = match editor.readline(&format!("{prompt_address}> ")) {
                 Ok(line) => line,
                 Err(ReadlineError::Interrupted | ReadlineError::Eof) => break,
                 Err(error) => return Err(error.to_string()),
@@ -222,10 +222,11 @@ fn is_subscription(name: &[u8]) -> bool {
 
 /// Returns true if the line may contain a password.
 fn is_secret(line: &str) -> bool {
-    let Ok(words) = split_arguments(line) else { return true };
-    let is_secret =
-        |word: &Vec<u8>| SECRET.iter().any(|secret| word.eq_ignore_ascii_case(secret.as_bytes()));
-    words.iter().any(is_secret)
+    let Ok(args) = split_arguments(line) else { return true };
+    let is_secret = |argument: &Vec<u8>| {
+        SENSITIVE_WORDS.iter().any(|secret| argument.eq_ignore_ascii_case(secret.as_bytes()))
+    };
+    args.iter().any(is_secret)
 }
 
 /// Splits a line into arguments and removes their quotes.
@@ -241,7 +242,7 @@ fn split_arguments(line: &str) -> Result<Vec<Vec<u8>>, ProtocolError> {
     }
 }
 
-fn name_of(value: &Value) -> Option<String> {
+fn command_name(value: &Value) -> Option<String> {
     let (Value::Bulk(name) | Value::Simple(name)) = value else { return None };
     // Subcommands are listed as `a|b` but typed as `a b`.
     Some(String::from_utf8_lossy(name).to_uppercase().replace('|', " "))
@@ -262,10 +263,10 @@ impl Completer for CommandNames {
         let typed = line[..position].to_uppercase();
         let takes_level = |name| typed.strip_prefix(name).filter(|rest| !rest.contains(' '));
         let rest = takes_level("GRIDKV CONSISTENCY ").or_else(|| takes_level("GRIDKV WITH "));
-        if let Some(begun) = rest {
-            let begun = begun.to_lowercase();
-            let levels = LEVELS.iter().filter(|level| level.starts_with(&begun));
-            return Ok((position - begun.len(), levels.map(|it| (*it).to_owned()).collect()));
+        if let Some(partial) = rest {
+            let partial = partial.to_lowercase();
+            let levels = LEVELS.iter().filter(|level| level.starts_with(&partial));
+            return Ok((position - partial.len(), levels.map(|it| (*it).to_owned()).collect()));
         }
         Ok((0, self.0.iter().filter(|name| name.starts_with(&typed)).cloned().collect()))
     }
@@ -282,31 +283,31 @@ impl Validator for CommandNames {}
 impl Helper for CommandNames {}
 
 /// Formats a reply in the style of `redis-cli`.
-fn text_of(value: &Value) -> String {
+fn format_reply(value: &Value) -> String {
     let mut out = String::new();
     write_value(&mut out, value, 0);
     out
 }
 
 fn write_value(out: &mut String, value: &Value, indent: usize) {
-    let plain = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let text: Cow<'_, str> = match value {
         Value::Null => "(nil)".into(),
-        Value::Simple(text) | Value::Verbatim(_, text) => plain(text).into(),
-        Value::Error(text) => format!("(error) {}", plain(text)).into(),
+        Value::Simple(text) | Value::Verbatim(_, text) => to_text(text).into(),
+        Value::Error(text) => format!("(error) {}", to_text(text)).into(),
         Value::Integer(number) => format!("(integer) {number}").into(),
         Value::Bulk(bytes) => format!("\"{}\"", bytes.escape_ascii()).into(),
         Value::Double(number) => format!("(double) {number}").into(),
         Value::Boolean(is_true) => if *is_true { "(true)" } else { "(false)" }.into(),
-        Value::BigNumber(digits) => plain(digits).into(),
+        Value::BigNumber(digits) => to_text(digits).into(),
         Value::Array(values) | Value::Set(values) | Value::Push(values) => {
-            return write_rows(out, values.len(), indent, |out, at, indent| {
-                write_value(out, &values[at], indent);
+            return write_rows(out, values.len(), indent, |out, index, indent| {
+                write_value(out, &values[index], indent);
             });
         }
         Value::Map(pairs) => {
-            return write_rows(out, pairs.len(), indent, |out, at, indent| {
-                let (key, value) = &pairs[at];
+            return write_rows(out, pairs.len(), indent, |out, index, indent| {
+                let (key, value) = &pairs[index];
                 write_value(out, key, indent);
                 out.push_str(" => ");
                 write_value(out, value, indent);
@@ -327,12 +328,12 @@ fn write_rows(
         return out.push_str("(empty)");
     }
     let width = count.to_string().len();
-    for at in 0..count {
-        if at > 0 {
+    for index in 0..count {
+        if index > 0 {
             let _ = write!(out, "\n{:indent$}", "");
         }
-        let _ = write!(out, "{:>width$}) ", at + 1);
-        row(out, at, indent + width + 2);
+        let _ = write!(out, "{:>width$}) ", index + 1);
+        row(out, index, indent + width + 2);
     }
 }
 
@@ -347,8 +348,8 @@ mod tests {
         let value =
             Value::Array(vec![bulk("a\n\"b"), inner, Value::Map(vec![(bulk("k"), bulk("v"))])]);
         let expected = "1) \"a\\n\\\"b\"\n2) 1) (integer) 1\n   2) (nil)\n3) 1) \"k\" => \"v\"";
-        assert_eq!(text_of(&value), expected);
-        assert_eq!(text_of(&Value::Array(Vec::new())), "(empty)");
+        assert_eq!(format_reply(&value), expected);
+        assert_eq!(format_reply(&Value::Array(Vec::new())), "(empty)");
     }
 
     #[test]
@@ -367,24 +368,24 @@ mod tests {
 
     #[test]
     fn line_is_split_like_an_inline_command() {
-        let words = |line| {
+        let args = |line| {
             split_arguments(line)
                 .map(|it| it.iter().map(|it| it.escape_ascii().to_string()).collect())
         };
         assert_eq!(
-            words("SET a \"x y\""),
+            args("SET a \"x y\""),
             Ok(vec!["SET".to_owned(), "a".to_owned(), "x y".to_owned()])
         );
-        assert_eq!(words("*2"), Ok(vec!["*2".to_owned()]));
-        assert!(words("GET \"a").is_err());
+        assert_eq!(args("*2"), Ok(vec!["*2".to_owned()]));
+        assert!(args("GET \"a").is_err());
     }
 
     #[test]
     fn commands_and_levels_are_completed() {
-        let words = CommandNames(vec!["GET".to_owned(), "GETDEL".to_owned(), "SET".to_owned()]);
+        let args = CommandNames(vec!["GET".to_owned(), "GETDEL".to_owned(), "SET".to_owned()]);
         let history = rustyline::history::MemHistory::new();
         let context = Context::new(&history);
-        let complete = |line: &str| words.complete(line, line.len(), &context).expect("it can");
+        let complete = |line: &str| args.complete(line, line.len(), &context).expect("it can");
         assert_eq!(complete("ge"), (0, vec!["GET".to_owned(), "GETDEL".to_owned()]));
         assert_eq!(complete("gridkv with li"), (12, vec!["linearizable".to_owned()]));
     }

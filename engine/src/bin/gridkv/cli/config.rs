@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use gridkv::{Config, OPTIONS};
 
-use super::say;
+use super::print_line;
 
 /// Adds the subcommand's flags to a command that already has all configuration options.
 pub(crate) fn command(command: Command) -> Command {
@@ -30,14 +30,14 @@ pub(crate) fn run(config: &Config, matches: &ArgMatches) -> ExitCode {
             return crate::fail(&super::describe(&error));
         }
         let file = config.file.as_ref();
-        say(&format!(
+        print_line(&format!(
             "{}: ok",
             file.map_or_else(|| "configuration".into(), |file| file.to_string_lossy())
         ));
     } else if matches.get_flag("init") {
-        say(template().trim_end());
+        print_line(template().trim_end());
     } else {
-        say(config.to_string().trim_end());
+        print_line(config.to_string().trim_end());
     }
     ExitCode::SUCCESS
 }

@@ -10,7 +10,7 @@ use gridkv::storage::disk::{ProbeResult, probe};
 use gridkv::{Config, Engine, RuntimeKind};
 use rustix::process::{Resource, getrlimit};
 
-use super::{human, say};
+use super::{format_bytes, print_line};
 
 /// Highest latency of a durable write that is reported as ok, in microseconds.
 const SYNC_MICROS_MAX: u128 = 5_000;
@@ -34,23 +34,23 @@ struct Report {
 
 impl Report {
     /// Prints one finding, followed by `remedy` if that is not empty.
-    fn add(&mut self, finding: Finding, what: impl Display, remedy: &str) {
+    fn add(&mut self, finding: Finding, subject: impl Display, remedy: &str) {
         let mark = match finding {
             Finding::Pass => "ok   ",
             Finding::Warning => "warn ",
             Finding::Failure => "ERROR",
         };
         let separator = if remedy.is_empty() { "" } else { ": " };
-        say(&format!("{mark}  {what}{separator}{remedy}"));
+        print_line(&format!("{mark}  {subject}{separator}{remedy}"));
         if finding == Finding::Failure || self.worst == Finding::Pass {
             self.worst = finding;
         }
     }
 
-    /// Reports a pass if `is_fine` is true, and otherwise the given finding with its remedy.
-    fn judge(&mut self, is_fine: bool, otherwise: Finding, what: impl Display, remedy: &str) {
-        let (finding, remedy) = if is_fine { (Finding::Pass, "") } else { (otherwise, remedy) };
-        self.add(finding, what, remedy);
+    /// Reports a pass if `passed` is true, and otherwise the given finding with its remedy.
+    fn check(&mut self, passed: bool, severity: Finding, subject: impl Display, remedy: &str) {
+        let (finding, remedy) = if passed { (Finding::Pass, "") } else { (severity, remedy) };
+        self.add(finding, subject, remedy);
     }
 }
 
@@ -89,24 +89,24 @@ fn check_kernel(report: &mut Report, config: &Config) {
     let start = |runtime| -> Result<(), Box<dyn std::error::Error>> {
         Ok(Engine::builder().storage("memory").set("runtime", runtime)?.open()?.shutdown()?)
     };
-    let gain =
+    let benefit =
         "io_uring would save two system calls per request and a thread switch per disk write";
     match (start("io_uring"), config.runtime) {
         (Ok(()), Some(RuntimeKind::Portable)) => {
             report.add(
                 Finding::Warning,
                 "runtime = portable, although io_uring is available",
-                gain,
+                benefit,
             );
         }
         (Ok(()), _) => report.add(Finding::Pass, "io_uring works", ""),
-        (Err(refusal), runtime)
+        (Err(uring_error), runtime)
             if runtime != Some(RuntimeKind::IoUring) && start("portable").is_ok() =>
         {
             report.add(
                 Finding::Warning,
                 "falling back to epoll and threads",
-                &format!("{gain}. {refusal}"),
+                &format!("{benefit}. {uring_error}"),
             );
         }
         (Err(error), _) => report.add(Finding::Failure, "cannot start a core", &error.to_string()),
@@ -123,8 +123,8 @@ fn check_limits(report: &mut Report, config: &Config) {
         "max_clients = {} needs {needed}; raise the limit (ulimit -Hn, LimitNOFILE) or lower max_clients",
         config.max_clients
     );
-    let what = format!("open file limit: {allowed}");
-    report.judge(allowed >= needed, Finding::Warning, what, &remedy);
+    let subject = format!("open file limit: {allowed}");
+    report.check(allowed >= needed, Finding::Warning, subject, &remedy);
 }
 
 /// Returns the memory available to this process in bytes: the machine's total or the cgroup limit,
@@ -133,45 +133,48 @@ pub(super) fn allowed_memory_bytes() -> Option<u64> {
     let text = std::fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
     let total = line.split_whitespace().next()?.parse::<u64>().ok()? * 1_024;
-    let group = std::fs::read_to_string("/sys/fs/cgroup/memory.max").ok();
-    let group = group.and_then(|text| text.trim().parse::<u64>().ok());
-    Some(group.map_or(total, |limit| limit.min(total)))
+    let cgroup_limit = std::fs::read_to_string("/sys/fs/cgroup/memory.max").ok();
+    let cgroup_limit = cgroup_limit.and_then(|text| text.trim().parse::<u64>().ok());
+    Some(cgroup_limit.map_or(total, |limit| limit.min(total)))
 }
 
 fn check_memory(report: &mut Report, config: &Config) {
     let Some(allowed) = allowed_memory_bytes() else { return };
-    let what = format!("available memory: {}", human(allowed));
+    let subject = format!("available memory: {}", format_bytes(allowed));
     match config.max_memory {
         None if config.storage == "memory" => {
-            report.add(Finding::Warning, what, "without max_memory, the node can use all of it");
+            report.add(Finding::Warning, subject, "without max_memory, the node can use all of it");
         }
         Some(limit) if limit > allowed / 10 * 9 => {
             let remedy = format!(
                 "max_memory = {} leaves too little memory for client connections",
-                human(limit)
+                format_bytes(limit)
             );
-            report.add(Finding::Warning, what, &remedy);
+            report.add(Finding::Warning, subject, &remedy);
         }
-        _ => report.add(Finding::Pass, what, ""),
+        _ => report.add(Finding::Pass, subject, ""),
     }
 }
 
 fn check_disk(report: &mut Report, data: &Path) {
-    let full = std::path::absolute(data).unwrap_or_else(|_| data.to_owned());
+    let absolute_path = std::path::absolute(data).unwrap_or_else(|_| data.to_owned());
     // The node creates the directory at startup, so check its nearest existing ancestor.
-    let Some(there) = full.ancestors().find(|it| it.is_dir()).map(PathBuf::from) else { return };
-    let name = there.display();
-    match probe(&there) {
+    let Some(directory) = absolute_path.ancestors().find(|it| it.is_dir()).map(PathBuf::from)
+    else {
+        return;
+    };
+    let name = directory.display();
+    match probe(&directory) {
         Ok(ProbeResult { took: None, .. }) => {
             let remedy = "the node will serve reads and deletions, and reject other writes until space is freed";
             report.add(Finding::Warning, format!("{name} is full"), remedy);
         }
         Ok(ProbeResult { took: Some(took), method }) => {
             let micros = took.as_micros();
-            let what = format!("a durable write in {name} takes {micros} us ({method:?})");
+            let subject = format!("a durable write in {name} takes {micros} us ({method:?})");
             let remedy =
                 "every write waits this long; use a faster disk or durability = interval:1s";
-            report.judge(micros <= SYNC_MICROS_MAX, Finding::Warning, what, remedy);
+            report.check(micros <= SYNC_MICROS_MAX, Finding::Warning, subject, remedy);
         }
         Err(error) => {
             let remedy =
@@ -179,13 +182,13 @@ fn check_disk(report: &mut Report, data: &Path) {
             report.add(Finding::Failure, format!("cannot create a file in {name}"), &remedy);
         }
     }
-    if let Ok(space) = rustix::fs::statvfs(&there) {
+    if let Ok(space) = rustix::fs::statvfs(&directory) {
         let free = space.f_bavail * space.f_frsize;
-        let what = format!("free space in {name}: {}", human(free));
-        report.judge(
+        let subject = format!("free space in {name}: {}", format_bytes(free));
+        report.check(
             free >= SPACE_BYTES_MIN,
             Finding::Warning,
-            what,
+            subject,
             "writes are rejected when the disk is full",
         );
     }
@@ -207,10 +210,10 @@ fn check_clock(report: &mut Report, config: &Config) {
     if config.cluster.address.is_none() {
         return;
     }
-    let mut asked = Command::new("timedatectl");
-    let answer = asked.args(["show", "--property", "NTPSynchronized", "--value"]).output();
+    let mut command = Command::new("timedatectl");
+    let query_result = command.args(["show", "--property", "NTPSynchronized", "--value"]).output();
     let remedy = "cluster nodes need synchronised clocks; run chrony or systemd-timesyncd";
-    match answer.map(|it| it.stdout) {
+    match query_result.map(|it| it.stdout) {
         Ok(text) if text.starts_with(b"yes") => {
             report.add(Finding::Pass, "the clock is synchronised", "");
         }

@@ -12,10 +12,10 @@ use gridkv_cluster::hash::Fields;
 
 use super::admin::node_flag;
 use super::target::open;
-use super::{human, required, say};
+use super::{format_bytes, print_line, required};
 
 /// Length of the EOF marker that terminates a streamed dump.
-const MARK_BYTES: usize = 40;
+const MARKER_BYTES: usize = 40;
 /// Maximum length of the first line of the reply.
 const LINE_BYTES_MAX: usize = 1 << 10;
 
@@ -30,9 +30,9 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     let file = required(matches, "file");
     match export(file, required(matches, "node")) {
         Ok(Exported { count, bytes, expiring_count }) => {
-            say(&format!("{count} keys were written to {file} ({})", human(bytes)));
+            print_line(&format!("{count} keys were written to {file} ({})", format_bytes(bytes)));
             if expiring_count > 0 {
-                say(&format!(
+                print_line(&format!(
                     "{expiring_count} hashes have field expiry times, which `gridkv import` preserves but Redis and Valkey ignore"
                 ));
             }
@@ -51,61 +51,61 @@ struct Exported {
 
 fn export(file: &str, from: &str) -> Result<Exported, String> {
     // Write to a temporary file, so that an existing file is replaced only by a complete one.
-    let part = format!("{file}.part");
-    let exported = export_to(&part, from).and_then(|done| {
-        std::fs::rename(&part, file).map_err(|error| format!("{file}: {error}"))?;
-        Ok(done)
+    let temp_path = format!("{file}.part");
+    let exported = export_to(&temp_path, from).and_then(|totals| {
+        std::fs::rename(&temp_path, file).map_err(|error| format!("{file}: {error}"))?;
+        Ok(totals)
     });
     if exported.is_err() {
         // The temporary file may not have been created.
-        let _ = std::fs::remove_file(&part);
+        let _ = std::fs::remove_file(&temp_path);
     }
     exported
 }
 
-/// Streams a dump from the node into the file at `part`, then verifies the file.
-fn export_to(part: &str, from: &str) -> Result<Exported, String> {
+/// Streams a dump from the node into the file at `temp_path`, then verifies the file.
+fn export_to(temp_path: &str, from: &str) -> Result<Exported, String> {
     let mut stream = open(from)?;
-    let broken = |error: std::io::Error| format!("{from}: {error}");
-    let unwritten = |error: std::io::Error| format!("{part}: {error}");
-    stream.write_all(b"*1\r\n$4\r\nSYNC\r\n").map_err(broken)?;
+    let read_error = |error: std::io::Error| format!("{from}: {error}");
+    let file_error = |error: std::io::Error| format!("{temp_path}: {error}");
+    stream.write_all(b"*1\r\n$4\r\nSYNC\r\n").map_err(read_error)?;
     let mut input = BufReader::with_capacity(256 << 10, stream);
     let mut line = Vec::new();
     while line.last() != Some(&b'\n') {
         let mut byte = [0];
-        input.read_exact(&mut byte).map_err(broken)?;
+        input.read_exact(&mut byte).map_err(read_error)?;
         line.extend(byte);
         if line.len() > LINE_BYTES_MAX {
             return Err(format!("{from} sent an invalid reply to SYNC"));
         }
     }
     let line = line.trim_ascii();
-    let mark = line.strip_prefix(b"$EOF:").filter(|mark| mark.len() == MARK_BYTES);
-    let mark = mark.ok_or_else(|| {
-        let said = String::from_utf8_lossy(line);
-        format!("{from} refused the export: {}", said.trim_start_matches('-'))
+    let marker = line.strip_prefix(b"$EOF:").filter(|marker| marker.len() == MARKER_BYTES);
+    let marker = marker.ok_or_else(|| {
+        let reply = String::from_utf8_lossy(line);
+        format!("{from} refused the export: {}", reply.trim_start_matches('-'))
     })?;
-    let mut file = BufWriter::new(File::create(part).map_err(unwritten)?);
+    let mut file = BufWriter::new(File::create(temp_path).map_err(file_error)?);
     // Hold back the last bytes, because they may be the EOF marker.
-    let (mut held, mut chunk, mut bytes) = (Vec::new(), vec![0; 256 << 10], 0);
-    while held != mark {
-        let len = input.read(&mut chunk).map_err(broken)?;
+    let (mut pending, mut chunk, mut bytes) = (Vec::new(), vec![0; 256 << 10], 0);
+    while pending != marker {
+        let len = input.read(&mut chunk).map_err(read_error)?;
         if len == 0 {
             return Err(format!("{from} closed the connection before the dump was complete"));
         }
-        held.extend_from_slice(&chunk[..len]);
-        let ready = held.len().saturating_sub(MARK_BYTES);
-        file.write_all(&held[..ready]).map_err(unwritten)?;
-        bytes += ready as u64;
-        held.drain(..ready);
+        pending.extend_from_slice(&chunk[..len]);
+        let writable_len = pending.len().saturating_sub(MARKER_BYTES);
+        file.write_all(&pending[..writable_len]).map_err(file_error)?;
+        bytes += writable_len as u64;
+        pending.drain(..writable_len);
     }
-    let file = file.into_inner().map_err(|error| unwritten(error.into_error()))?;
-    file.sync_all().map_err(unwritten)?;
+    let file = file.into_inner().map_err(|error| file_error(error.into_error()))?;
+    file.sync_all().map_err(file_error)?;
     // Read the file back to verify its format and checksum.
-    let written = BufReader::with_capacity(1 << 20, File::open(part).map_err(unwritten)?);
+    let written = BufReader::with_capacity(1 << 20, File::open(temp_path).map_err(file_error)?);
     let (mut count, mut expiring_count) = (0, 0);
-    for entry in Entries::new(written).map_err(unwritten)? {
-        if let Value::Hash(hash) = entry.map_err(unwritten)?.value {
+    for entry in Entries::new(written).map_err(file_error)? {
+        if let Value::Hash(hash) = entry.map_err(file_error)?.value {
             expiring_count += usize::from(Fields::of(&hash).next_expiry(WallTime::EPOCH).is_some());
         }
         count += 1;

@@ -31,20 +31,20 @@ pub(super) fn commands() -> impl Iterator<Item = Command> {
     [completions, man].into_iter()
 }
 
-pub(super) fn run(name: &str, matches: &ArgMatches, mut whole: Command) -> ExitCode {
+pub(super) fn run(name: &str, matches: &ArgMatches, mut root_command: Command) -> ExitCode {
     let mut out = Vec::new();
     if name == "man" {
-        let whole = whole.disable_help_subcommand(true).after_long_help(MANUAL_END);
+        let root_command = root_command.disable_help_subcommand(true).after_long_help(MANUAL_END);
         if let Some(directory) = matches.get_one::<String>("directory") {
-            return match clap_mangen::generate_to(whole, directory) {
+            return match clap_mangen::generate_to(root_command, directory) {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(error) => crate::fail(&format!("{directory}: {error}")),
             };
         }
-        clap_mangen::Man::new(whole).render(&mut out).expect("writing to a Vec cannot fail");
+        clap_mangen::Man::new(root_command).render(&mut out).expect("writing to a Vec cannot fail");
     } else {
         let shell = matches.get_one::<Shell>("shell").expect("clap enforces required arguments");
-        clap_complete::generate(*shell, &mut whole, "gridkv", &mut out);
+        clap_complete::generate(*shell, &mut root_command, "gridkv", &mut out);
     }
     // Ignore errors: they mean that the reader has gone away.
     let _ = std::io::stdout().write_all(&out);

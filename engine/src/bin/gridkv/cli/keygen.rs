@@ -20,7 +20,7 @@ use gridkv::identity_files::{
 };
 use gridkv_cluster::identity::{Certificate, Identity, is_cluster_name};
 
-use super::{describe, flag, say};
+use super::{describe, flag, print_line};
 
 pub(super) fn command() -> Command {
     let directory = Arg::new("directory").value_name("DIR");
@@ -63,28 +63,28 @@ pub(super) fn command() -> Command {
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     let value = |name: &str| matches.get_one::<String>(name).map(String::as_str);
-    let done = match (value("new-cluster-key"), value("directory")) {
-        (Some(file), _) => make_cluster_key(Path::new(file)),
+    let result = match (value("new-cluster-key"), value("directory")) {
+        (Some(file), _) => generate_cluster_key(Path::new(file)),
         (None, Some(directory)) => {
             let directory = Path::new(directory);
             match value("cluster-key").zip(value("cluster-name")) {
-                Some((file, name)) => certify(directory, Path::new(file), name),
+                Some((file, name)) => issue_certificate(directory, Path::new(file), name),
                 None if matches.get_flag("show") => show(directory),
-                None => make_identity(directory),
+                None => generate_identity(directory),
             }
         }
         (None, None) => Err("keygen needs a directory".to_owned()),
     };
-    match done {
+    match result {
         Ok(lines) => {
-            lines.iter().for_each(|line| say(line));
+            lines.iter().for_each(|line| print_line(line));
             ExitCode::SUCCESS
         }
         Err(problem) => crate::fail(&problem),
     }
 }
 
-fn make_identity(directory: &Path) -> Result<Vec<String>, String> {
+fn generate_identity(directory: &Path) -> Result<Vec<String>, String> {
     let identity = create_key(&key_path(directory)).map_err(|error| describe(&error))?;
     Ok(lines(&identity))
 }
@@ -98,7 +98,7 @@ fn show(directory: &Path) -> Result<Vec<String>, String> {
     Ok(lines)
 }
 
-fn certify(directory: &Path, file: &Path, name: &str) -> Result<Vec<String>, String> {
+fn issue_certificate(directory: &Path, file: &Path, name: &str) -> Result<Vec<String>, String> {
     if !is_cluster_name(name) {
         return Err(format!(
             "invalid cluster name {name:?}: expected 1 to 64 visible ASCII characters"
@@ -117,7 +117,7 @@ fn certify(directory: &Path, file: &Path, name: &str) -> Result<Vec<String>, Str
     Ok(lines)
 }
 
-fn make_cluster_key(file: &Path) -> Result<Vec<String>, String> {
+fn generate_cluster_key(file: &Path) -> Result<Vec<String>, String> {
     let key = create_key(file).map_err(|error| describe(&error))?;
     Ok(vec![format!("cluster key {}", key.public())])
 }

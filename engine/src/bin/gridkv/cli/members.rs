@@ -9,8 +9,8 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
-use super::admin::{admin_address, admin_flags, ask};
-use super::{flag, required, say};
+use super::admin::{admin_address, admin_flags, send_request};
+use super::{flag, print_line, required};
 
 /// Interval at which progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -111,66 +111,68 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> ExitCode {
         "drain" => format!("/drain?undo={}", is_set("undo")),
         "leave" => format!("/leave?force={is_forced}"),
         "remove" => {
-            let member = name_of(matches);
+            let member = encoded_member(matches);
             format!("/remove?member={member}&force={is_forced}&accept_loss={accepts_loss}")
         }
-        "revoke" => format!("/revoke?member={}&accept_loss={accepts_loss}", name_of(matches)),
-        "cancel" => format!("/cancel?member={}", name_of(matches)),
+        "revoke" => {
+            format!("/revoke?member={}&accept_loss={accepts_loss}", encoded_member(matches))
+        }
+        "cancel" => format!("/cancel?member={}", encoded_member(matches)),
         "recover" => "/recover".to_owned(),
         "replicas" => {
-            let least = matches.get_one::<String>("min-copies").map_or("0", String::as_str);
-            format!("/replicas?count={}&min_copies={least}", required(matches, "count"))
+            let min_copies = matches.get_one::<String>("min-copies").map_or("0", String::as_str);
+            format!("/replicas?count={}&min_copies={min_copies}", required(matches, "count"))
         }
         _ => return repair(address, !is_set("no-wait")),
     };
-    match ask(address, "POST", &target) {
-        Ok(done) => say(done.trim_end()),
+    match send_request(address, "POST", &target) {
+        Ok(response) => print_line(response.trim_end()),
         Err(problem) => return crate::fail(&problem),
     }
     match name {
         "drain" if !is_set("undo") => {
-            let limit = matches.get_one::<Duration>("wait").copied();
-            wait_until_drained(address, limit.unwrap_or(DRAIN_WAIT));
+            let timeout = matches.get_one::<Duration>("wait").copied();
+            wait_until_drained(address, timeout.unwrap_or(DRAIN_WAIT));
         }
-        "leave" if !is_set("no-wait") => wait_until_gone(address),
+        "leave" if !is_set("no-wait") => wait_until_left(address),
         _ => {}
     }
     ExitCode::SUCCESS
 }
 
 /// Returns the member argument, percent-encoded for a URL.
-fn name_of(matches: &ArgMatches) -> String {
+fn encoded_member(matches: &ArgMatches) -> String {
     utf8_percent_encode(required(matches, "member"), NON_ALPHANUMERIC).to_string()
 }
 
-/// Prints the number of connected clients until it reaches zero or `limit` elapses.
-fn wait_until_drained(address: &str, limit: Duration) {
-    let (started, mut last_printed) = (Instant::now(), None);
-    while let Ok(text) = ask(address, "GET", "/status") {
+/// Prints the number of connected clients until it reaches zero or `timeout` elapses.
+fn wait_until_drained(address: &str, timeout: Duration) {
+    let (started_at, mut last_printed) = (Instant::now(), None);
+    while let Ok(text) = send_request(address, "GET", "/status") {
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
-        let left = status["clients"].as_u64().unwrap_or_default();
-        if left == 0 {
-            return say("no clients remain; the node can be stopped");
+        let client_count = status["clients"].as_u64().unwrap_or_default();
+        if client_count == 0 {
+            return print_line("no clients remain; the node can be stopped");
         }
-        if started.elapsed() >= limit {
-            return say(&format!(
-                "{left} clients remain and will be disconnected when the node stops"
+        if started_at.elapsed() >= timeout {
+            return print_line(&format!(
+                "{client_count} clients remain and will be disconnected when the node stops"
             ));
         }
-        if last_printed != Some(left) {
-            say(&format!("{left} clients are connected"));
+        if last_printed != Some(client_count) {
+            print_line(&format!("{client_count} clients are connected"));
         }
-        last_printed = Some(left);
+        last_printed = Some(client_count);
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Runs a cluster-wide repair and prints its progress. Fails if replicas may still differ.
-fn repair(address: &str, waits: bool) -> ExitCode {
+fn repair(address: &str, should_wait: bool) -> ExitCode {
     let target = format!("/repair?id={}", RandomState::new().hash_one(std::process::id()));
     let mut printed = None;
     loop {
-        let status: Value = match ask(address, "POST", &target) {
+        let status: Value = match send_request(address, "POST", &target) {
             Ok(text) => serde_json::from_str(&text).unwrap_or_default(),
             Err(problem) => return crate::fail(&problem),
         };
@@ -179,31 +181,35 @@ fn repair(address: &str, waits: bool) -> ExitCode {
         };
         let problems = status["problems"].as_array().into_iter().flatten();
         let problems: Vec<&str> = problems.filter_map(Value::as_str).collect();
-        if pending == 0 || !waits {
+        if pending == 0 || !should_wait {
             if !problems.is_empty() {
                 return crate::fail(&format!("replicas may still differ: {}", problems.join("; ")));
             }
-            say(if waits { "all replicas are equal" } else { "the repair has started" });
+            print_line(if should_wait {
+                "all replicas are equal"
+            } else {
+                "the repair has started"
+            });
             return ExitCode::SUCCESS;
         }
         if printed.replace(pending) != Some(pending) {
-            say(&format!("{pending} anti-entropy sessions are pending"));
+            print_line(&format!("{pending} anti-entropy sessions are pending"));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Prints the migration progress of a leaving node until it stops responding.
-fn wait_until_gone(address: &str) {
+fn wait_until_left(address: &str) {
     let mut last_printed = None;
-    while let Ok(text) = ask(address, "GET", "/status") {
+    while let Ok(text) = send_request(address, "GET", "/status") {
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
         let moving = status["moving"].as_u64();
         if moving != last_printed && moving.is_some_and(|moving| moving > 0) {
-            say(&format!("{} slots are migrating", moving.unwrap_or_default()));
+            print_line(&format!("{} slots are migrating", moving.unwrap_or_default()));
         }
         last_printed = moving;
         std::thread::sleep(POLL_INTERVAL);
     }
-    say("the node has left the cluster");
+    print_line("the node has left the cluster");
 }

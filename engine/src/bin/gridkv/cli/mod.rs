@@ -40,9 +40,13 @@ pub(crate) fn commands() -> impl Iterator<Item = Command> {
     data.into_iter().chain(restores).chain(redis).chain(cluster).chain(others)
 }
 
-/// Runs the subcommand `name`, or returns `None` if it is not defined here. `whole` builds the
+/// Runs the subcommand `name`, or returns `None` if it is not defined here. `root_command` builds the
 /// definition of the entire command line.
-pub(crate) fn run(name: &str, matches: &ArgMatches, whole: fn() -> Command) -> Option<ExitCode> {
+pub(crate) fn run(
+    name: &str,
+    matches: &ArgMatches,
+    root_command: fn() -> Command,
+) -> Option<ExitCode> {
     match name {
         "check" => Some(check::run(matches)),
         "cli" => Some(client::run(matches)),
@@ -54,7 +58,7 @@ pub(crate) fn run(name: &str, matches: &ArgMatches, whole: fn() -> Command) -> O
         "import" => Some(import::run(matches)),
         "export" => Some(export::run(matches)),
         "keygen" => Some(keygen::run(matches)),
-        "completions" | "man" => Some(generated::run(name, matches, whole())),
+        "completions" | "man" => Some(generated::run(name, matches, root_command())),
         "drain" | "leave" | "remove" | "revoke" | "cancel" | "replicas" | "repair" | "recover" => {
             Some(members::run(name, matches))
         }
@@ -74,7 +78,7 @@ fn required<'a>(matches: &'a ArgMatches, name: &str) -> &'a str {
 
 /// Prints one line to standard output. Errors are ignored, because they mean that the reader has
 /// gone away.
-fn say(line: &str) {
+fn print_line(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
@@ -101,6 +105,6 @@ fn random<const N: usize>() -> Result<[u8; N], String> {
 }
 
 /// Formats a byte count for humans.
-fn human(bytes: u64) -> String {
+fn format_bytes(bytes: u64) -> String {
     bytesize::ByteSize::b(bytes).display().iec().to_string().replace(' ', "")
 }

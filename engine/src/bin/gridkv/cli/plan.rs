@@ -26,7 +26,7 @@ use gridkv_storage::directory::Directory;
 
 use super::plan_file::{Plan, PlannedSource, directory_id, slots_of};
 use super::sources::{self, Sources, write_new};
-use super::{flag, random, required, say};
+use super::{flag, print_line, random, required};
 
 /// The options allowed on a line of the members file.
 const MEMBER_OPTIONS: [&str; 3] = ["zone", "virtual_nodes", "shards"];
@@ -59,25 +59,27 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     // Never overwrite a plan: members may already have restored from it. It contains the cluster's
     // token secret.
     let write = |plan: Plan| write_new(out, plan.to_text().as_bytes()).map(|()| plan);
-    let plan = match make(matches, out).and_then(write) {
+    let plan = match build_plan(matches, out).and_then(write) {
         Ok(plan) => plan,
         Err(problem) => return crate::fail(&problem),
     };
     let placement = Placement::new(&plan.topology);
     for member in &plan.topology.members {
         let (name, share) = (&member.name, placement.share(member.node()) * 100.0);
-        let needs = plan.needs_of(member);
+        let needs = plan.required_sources(member);
         let names =
             needs.iter().map(|(it, _)| if it.member.is_empty() { "the node" } else { &it.member });
         let names = names.collect::<Vec<_>>().join(", ");
-        say(&format!("{name} stores {share:.1}% of the slots, from the snapshots of {names}"));
+        print_line(&format!(
+            "{name} stores {share:.1}% of the slots, from the snapshots of {names}"
+        ));
     }
-    say(&format!("plan {:016x} is in {}", plan.topology.cluster, out.display()));
+    print_line(&format!("plan {:016x} is in {}", plan.topology.cluster, out.display()));
     ExitCode::SUCCESS
 }
 
 /// Builds the plan from the snapshots and the members file named on the command line.
-fn make(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
+fn build_plan(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
     let mut config = Config::default();
     for (name, flag) in [("replicas", "replicas"), ("min_copies", "min-copies")] {
         if let Some(text) = matches.get_one::<String>(flag) {
@@ -85,21 +87,24 @@ fn make(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
         }
     }
     let sources = Sources::open(matches, out)?;
-    let has_all = sources.check_coverage(matches)?;
+    let has_all_members = sources.check_coverage(matches)?;
     // By default, members get the shard count of the snapshots.
     config.shards = Some(sources.all[0].directory.shard_count());
     let file = required(matches, "members");
     let text = std::fs::read_to_string(file).map_err(|error| format!("{file}: {error}"))?;
     let topology = topology(members(&text, file, &config)?, &config)?;
-    let claims = sources.all.iter().map(|it| it.note.part.as_ref().map(|part| &part.slots[..]));
-    let taken = taken(&claims.collect::<Vec<_>>(), if has_all { Given::All } else { Given::Some });
+    let claims = sources.all.iter().map(|it| it.info.part.as_ref().map(|part| &part.slots[..]));
+    let restore_ranges = restore_ranges(
+        &claims.collect::<Vec<_>>(),
+        if has_all_members { Coverage::All } else { Coverage::Some },
+    );
     let mut planned: Vec<PlannedSource> = Vec::new();
-    for (source, slots) in sources.all.iter().zip(taken) {
+    for (source, slots) in sources.all.iter().zip(restore_ranges) {
         let directory = source.directory.id().to_owned();
         if planned.iter().any(|it| it.directory == directory) {
             return Err(format!("{} is specified twice", source.label));
         }
-        let member = source.note.part.as_ref().map(|it| it.member.clone()).unwrap_or_default();
+        let member = source.info.part.as_ref().map(|it| it.member.clone()).unwrap_or_default();
         planned.push(PlannedSource { member, directory, slots });
     }
     Ok(Plan { window: sources.window(), topology, sources: planned })
@@ -109,16 +114,16 @@ fn make(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
 fn members(text: &str, file: &str, defaults: &Config) -> Result<Vec<Member>, String> {
     let mut members: Vec<Member> = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
-        let words: Vec<&str> =
+        let fields: Vec<&str> =
             line.split_whitespace().take_while(|it| !it.starts_with('#')).collect();
-        if words.is_empty() {
+        if fields.is_empty() {
             continue;
         }
         let place = format!("{file}:{number}");
-        let new = member(&words, &place, defaults.clone())?;
-        let is_alike =
+        let new = member(&fields, &place, defaults.clone())?;
+        let is_duplicate =
             |it: &&Member| it.id == new.id || it.name == new.name || it.address == new.address;
-        if let Some(other) = members.iter().find(is_alike) {
+        if let Some(other) = members.iter().find(is_duplicate) {
             return Err(format!("{place}: {} already has this name, address or key", other.name));
         }
         members.push(new);
@@ -127,15 +132,15 @@ fn members(text: &str, file: &str, defaults: &Config) -> Result<Vec<Member>, Str
 }
 
 /// Parses one line of the members file. `place` names the line in error messages.
-fn member(words: &[&str], place: &str, mut config: Config) -> Result<Member, String> {
-    let [name, address, key, options @ ..] = words else {
+fn member(fields: &[&str], place: &str, mut config: Config) -> Result<Member, String> {
+    let [name, address, key, options @ ..] = fields else {
         return Err(format!("{place}: expected NAME ADDRESS PUBLIC_KEY"));
     };
     let mut settings = vec![("node_id", *name), ("cluster", *address)];
     for option in options {
-        let known = option.split_once('=').filter(|(name, _)| MEMBER_OPTIONS.contains(name));
+        let setting = option.split_once('=').filter(|(name, _)| MEMBER_OPTIONS.contains(name));
         let names = MEMBER_OPTIONS.join("=, ");
-        settings.push(known.ok_or_else(|| {
+        settings.push(setting.ok_or_else(|| {
             format!("{place}: unknown option `{option}`; expected one of {names}=")
         })?);
     }
@@ -171,7 +176,7 @@ fn topology(members: Vec<Member>, config: &Config) -> Result<Topology, String> {
             "a replication factor of {replica_count} needs more than {count} members; see --replicas"
         ));
     }
-    if copies_min.is_some_and(|least| least > replica_count) {
+    if copies_min.is_some_and(|min| min > replica_count) {
         return Err("--min-copies must be at most --replicas".to_owned());
     }
     // 0 means "no cluster".
@@ -190,17 +195,17 @@ fn topology(members: Vec<Member>, config: &Config) -> Result<Topology, String> {
     for member in members {
         let name = member.name.clone();
         topology =
-            after(&topology, Change::Join(member)).map_err(|why| format!("{name}: {why}"))?;
+            after(&topology, Change::Join(member)).map_err(|reason| format!("{name}: {reason}"))?;
     }
     while topology.moving_count() > 0 {
-        topology = after(&topology, all_filled(&topology))?;
+        topology = after(&topology, advance_migrations(&topology))?;
     }
     Topology::decode(&topology.encode())
         .map_err(|_| "these members do not form a valid cluster".to_owned())
 }
 
 /// Returns the change that advances every migrating slot by one step.
-fn all_filled(topology: &Topology) -> Change {
+fn advance_migrations(topology: &Topology) -> Change {
     let (mut first, mut filled) = (0, Vec::new());
     for run in &topology.slots {
         let range = Filled { first, last: run.last, since: run.since };
@@ -213,7 +218,7 @@ fn all_filled(topology: &Topology) -> Change {
 
 /// Specifies if snapshots were supplied for all members of the old cluster or only for some.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Given {
+enum Coverage {
     All,
     Some,
 }
@@ -224,19 +229,20 @@ enum Given {
 /// A slot is restored by merging all its complete replicas, because each may have missed writes. A
 /// slot that had just migrated has fewer claims than the others if its new owner had not yet
 /// learned of the move. Such a slot is restored from all snapshots.
-fn taken(claims: &[Option<&[(u16, u16)]>], given: Given) -> Vec<Vec<(u16, u16)>> {
-    let of = |runs: &Option<&[(u16, u16)]>| -> BTreeSet<Slot> {
+fn restore_ranges(claims: &[Option<&[(u16, u16)]>], coverage: Coverage) -> Vec<Vec<(u16, u16)>> {
+    let to_slot_set = |runs: &Option<&[(u16, u16)]>| -> BTreeSet<Slot> {
         runs.map_or_else(|| Slot::all().collect(), |runs| slots_of(runs).collect())
     };
-    let claims: Vec<BTreeSet<Slot>> = claims.iter().map(of).collect();
+    let claims: Vec<BTreeSet<Slot>> = claims.iter().map(to_slot_set).collect();
     let mut counts = vec![0_usize; SLOT_COUNT.into()];
     claims.iter().flatten().for_each(|slot| counts[usize::from(slot.number())] += 1);
     let mut sorted = counts.clone();
     sorted.sort_unstable();
-    let usual = if given == Given::All { sorted[sorted.len() / 2].max(1) } else { 1 };
+    let usual_count = if coverage == Coverage::All { sorted[sorted.len() / 2].max(1) } else { 1 };
     let runs = |claimed: &BTreeSet<Slot>| {
-        let is_taken = |it: &Slot| counts[usize::from(it.number())] < usual || claimed.contains(it);
-        let numbers: Vec<u16> = Slot::all().filter(is_taken).map(Slot::number).collect();
+        let is_restored =
+            |it: &Slot| counts[usize::from(it.number())] < usual_count || claimed.contains(it);
+        let numbers: Vec<u16> = Slot::all().filter(is_restored).map(Slot::number).collect();
         let runs = numbers.chunk_by(|one, next| one + 1 == *next);
         runs.map(|run| (run[0], run[run.len() - 1])).collect()
     };
@@ -283,8 +289,8 @@ mod tests {
 
     #[test]
     fn bad_member_is_named_with_its_line() {
-        let (taken, key) = (key(1), key(2));
-        for (second, why) in [
+        let (restore_ranges, key) = (key(1), key(2));
+        for (second, reason) in [
             ("b 127.0.0.1:1".to_owned(), "NAME ADDRESS PUBLIC_KEY"),
             ("b 127.0.0.1:1 abc".to_owned(), "public key"),
             (format!("b 0.0.0.0:1 {key}"), "cannot reach"),
@@ -293,11 +299,11 @@ mod tests {
             (format!("b 127.0.0.1:1 {key} shards=0"), "a whole number"),
             (format!("n1 127.0.0.1:1 {key}"), "already"),
             (format!("b 127.0.0.1:7001 {key}"), "already"),
-            (format!("b 127.0.0.1:1 {taken}"), "already"),
+            (format!("b 127.0.0.1:1 {restore_ranges}"), "already"),
         ] {
             let text = format!("{} # a comment\n{second}", line(1));
             let refused = members(&text, "f", &defaults()).unwrap_err();
-            assert!(refused.starts_with("f:3: ") && refused.contains(why), "{refused}");
+            assert!(refused.starts_with("f:3: ") && refused.contains(reason), "{refused}");
         }
     }
 
@@ -307,8 +313,11 @@ mod tests {
         let claims: [&[(u16, u16)]; 3] = [&[(0, 4), (6, 9)], &[(0, LAST)], &[(10, LAST)]];
         let claims = claims.map(Some);
         let expected = [vec![(0, 9)], vec![(0, LAST)], vec![(5, 5), (10, LAST)]];
-        assert_eq!(taken(&claims, Given::All), expected);
-        assert_eq!(taken(&claims, Given::Some)[2], [(10, LAST)]);
-        assert_eq!(taken(&[Some(&[]), Some(&[(0, 0)])], Given::Some), [[(1, LAST)], [(0, LAST)]]);
+        assert_eq!(restore_ranges(&claims, Coverage::All), expected);
+        assert_eq!(restore_ranges(&claims, Coverage::Some)[2], [(10, LAST)]);
+        assert_eq!(
+            restore_ranges(&[Some(&[]), Some(&[(0, 0)])], Coverage::Some),
+            [[(1, LAST)], [(0, LAST)]]
+        );
     }
 }

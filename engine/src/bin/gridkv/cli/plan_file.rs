@@ -56,7 +56,7 @@ pub(super) struct PlannedSource {
 /// The serialized form of a `Plan`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Written {
+struct PlanFile {
     format: u64,
     cut: String,
     cleared: (String, u16),
@@ -68,7 +68,7 @@ impl Plan {
     pub(super) fn to_text(&self) -> String {
         let (Window { cleared, cut }, hex) =
             (self.window, |it: Timestamp| format!("{:016x}", it.0));
-        sealed(&Written {
+        sealed(&PlanFile {
             format: FORMAT,
             cut: hex(cut),
             cleared: (hex(cleared.timestamp), cleared.node.0),
@@ -82,16 +82,16 @@ impl Plan {
         let read = std::fs::File::open(path)
             .and_then(|it| it.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
         read.map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-        Self::parse(&bytes).map_err(|why| {
+        Self::parse(&bytes).map_err(|reason| {
             format!(
-                "{} is not a valid plan ({why}); copy the file written by `gridkv plan` again",
+                "{} is not a valid plan ({reason}); copy the file written by `gridkv plan` again",
                 path.display()
             )
         })
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, String> {
-        let Written { cut, cleared, topology, sources, .. } = read_sealed(bytes, FORMAT)?;
+        let PlanFile { cut, cleared, topology, sources, .. } = read_sealed(bytes, FORMAT)?;
         let timestamp = |text: &str| {
             u64::from_str_radix(text, 16).map(Timestamp).map_err(|_| "invalid timestamp")
         };
@@ -106,10 +106,14 @@ impl Plan {
     }
 
     /// Returns the snapshots that a member reads, each with the slots that it restores from it.
-    pub(super) fn needs_of(&self, member: &Member) -> Vec<(&PlannedSource, BTreeSet<Slot>)> {
+    pub(super) fn required_sources(
+        &self,
+        member: &Member,
+    ) -> Vec<(&PlannedSource, BTreeSet<Slot>)> {
         let placement = Placement::new(&self.topology);
-        let keeps = |slot: &Slot| placement.replicas(slot.first()).contains(&member.node());
-        let needs = self.sources.iter().map(|it| (it, slots_of(&it.slots).filter(keeps).collect()));
+        let is_replica = |slot: &Slot| placement.replicas(slot.first()).contains(&member.node());
+        let needs =
+            self.sources.iter().map(|it| (it, slots_of(&it.slots).filter(is_replica).collect()));
         needs.filter(|(_, slots): &(_, BTreeSet<Slot>)| !slots.is_empty()).collect()
     }
 }

@@ -1,7 +1,7 @@
 //! Hints for operators who pass Redis or Valkey flags, or a `redis.conf`.
 
 /// Redis options and their GridKV equivalents.
-const COUNTERPARTS: [(&str, &str); 27] = [
+const EQUIVALENTS: [(&str, &str); 27] = [
     ("aclfile", "--acl-file FILE"),
     ("appendfsync", "--durability commit|interval:1s|none"),
     ("appendonly", "--storage file|memory"),
@@ -32,22 +32,25 @@ const COUNTERPARTS: [(&str, &str); 27] = [
 ];
 
 /// Returns a hint for an unknown flag that is a Redis option.
-pub(crate) fn of_flag(flag: &str) -> Option<String> {
+pub(crate) fn hint_for_flag(flag: &str) -> Option<String> {
     let name = flag.strip_prefix("--")?;
-    let (_, ours) = COUNTERPARTS.iter().find(|(theirs, _)| *theirs == name)?;
-    Some(format!("{flag} is a Redis option; use {ours}"))
+    let (_, equivalent) = EQUIVALENTS.iter().find(|(redis_option, _)| *redis_option == name)?;
+    Some(format!("{flag} is a Redis option; use {equivalent}"))
 }
 
 /// Returns a hint for a rejected file that looks like a Redis configuration. The hint omits values,
 /// which may be passwords.
-pub(crate) fn of_file(text: &str) -> Option<String> {
-    let sets = |line: &str, name: &str| {
-        let mut words = line.split_whitespace();
-        words.next().is_some_and(|it| it.eq_ignore_ascii_case(name))
-            && words.next().is_some_and(|it| !it.starts_with('='))
+pub(crate) fn hint_for_file(text: &str) -> Option<String> {
+    let sets_option = |line: &str, name: &str| {
+        let mut fields = line.split_whitespace();
+        fields.next().is_some_and(|it| it.eq_ignore_ascii_case(name))
+            && fields.next().is_some_and(|it| !it.starts_with('='))
     };
-    let set = COUNTERPARTS.iter().filter(|(name, _)| text.lines().any(|line| sets(line, name)));
-    let hints: Vec<String> = set.map(|(theirs, ours)| format!("for {theirs} use {ours}")).collect();
+    let set =
+        EQUIVALENTS.iter().filter(|(name, _)| text.lines().any(|line| sets_option(line, name)));
+    let hints: Vec<String> = set
+        .map(|(redis_option, equivalent)| format!("for {redis_option} use {equivalent}"))
+        .collect();
     (!hints.is_empty()).then(|| {
         format!(
             "a Redis configuration file, but TOML is expected, as printed by `gridkv config`: {}",
@@ -62,8 +65,9 @@ mod tests {
 
     #[test]
     fn counterparts_are_options() {
-        for flag in
-            COUNTERPARTS.iter().filter_map(|(_, ours)| ours.split(' ').next()?.strip_prefix("--"))
+        for flag in EQUIVALENTS
+            .iter()
+            .filter_map(|(_, equivalent)| equivalent.split(' ').next()?.strip_prefix("--"))
         {
             assert!(gridkv::OPTIONS.iter().any(|it| it.name.replace('_', "-") == flag), "{flag}");
         }

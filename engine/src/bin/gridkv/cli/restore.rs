@@ -30,8 +30,8 @@ use gridkv_storage::file::portions::{Portion, restore_portions};
 use gridkv_storage::file::{Restored, Window};
 
 use super::plan_file::{Plan, PlannedSource, directory_id};
-use super::sources::{self, Source, Sources, temporary, unwritable};
-use super::{describe, flag, human, random, required, say};
+use super::sources::{self, Source, Sources, temporary, write_error};
+use super::{describe, flag, format_bytes, print_line, random, required};
 
 pub(super) fn command() -> Command {
     let scratch = "with --at: disk space for fetched files; files that do not fit are fetched twice [default: a quarter of the \
@@ -70,45 +70,46 @@ pub(super) fn command() -> Command {
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
-    let to = Path::new(required(matches, "data"));
-    let done = refuse_used(to).and_then(|()| match matches.get_one::<String>("plan") {
-        Some(plan) => restore_member(matches, &Plan::read(Path::new(plan))?, to),
-        None => restore_all(matches, to),
+    let destination = Path::new(required(matches, "data"));
+    let result = check_unused(destination).and_then(|()| match matches.get_one::<String>("plan") {
+        Some(plan) => restore_member(matches, &Plan::read(Path::new(plan))?, destination),
+        None => restore_all(matches, destination),
     });
-    done.map_or_else(|problem| crate::fail(&problem), |()| ExitCode::SUCCESS)
+    result.map_or_else(|problem| crate::fail(&problem), |()| ExitCode::SUCCESS)
 }
 
-fn refuse_used(to: &Path) -> Result<(), String> {
-    let is_there = to.try_exists().map_err(|error| format!("{}: {error}", to.display()))?;
-    if is_there && std::fs::read_dir(to).is_ok_and(|mut it| it.next().is_some()) {
+fn check_unused(destination: &Path) -> Result<(), String> {
+    let already_exists =
+        destination.try_exists().map_err(|error| format!("{}: {error}", destination.display()))?;
+    if already_exists && std::fs::read_dir(destination).is_ok_and(|mut it| it.next().is_some()) {
         return Err(format!(
             "{} exists and is not empty; restore into a new directory",
-            to.display()
+            destination.display()
         ));
     }
     Ok(())
 }
 
 /// Restores all slots of the snapshots into one directory.
-fn restore_all(matches: &ArgMatches, to: &Path) -> Result<(), String> {
-    let sources = Sources::open(matches, to)?;
+fn restore_all(matches: &ArgMatches, destination: &Path) -> Result<(), String> {
+    let sources = Sources::open(matches, destination)?;
     sources.check_coverage(matches)?;
-    let work = Restore {
+    let job = Restore {
         sources: &sources,
         portions: sources.all.iter().map(|source| (source, Slot::all().collect())).collect(),
         window: sources.window(),
-        new: shape(matches, &sources)?,
+        new: directory_settings(matches, &sources)?,
         id: u128::from_le_bytes(random()?),
         files: Vec::new(),
     };
-    work.make(matches, to)
+    job.make(matches, destination)
 }
 
 /// Restores the slots of one member of a plan, and moves the member's key into the directory.
-fn restore_member(matches: &ArgMatches, plan: &Plan, to: &Path) -> Result<(), String> {
+fn restore_member(matches: &ArgMatches, plan: &Plan, destination: &Path) -> Result<(), String> {
     let identity = Path::new(required(matches, "identity"));
     let member = member_of(plan, identity)?;
-    let needs = plan.needs_of(member);
+    let needs = plan.required_sources(member);
     let sources = match sources::store(matches)?.filter(|_| !matches.contains_id("from")) {
         Some(store) => {
             let owners: Vec<_> =
@@ -116,42 +117,45 @@ fn restore_member(matches: &ArgMatches, plan: &Plan, to: &Path) -> Result<(), St
             let mut parts = list_parts(&*store)?;
             let cut_ms = plan.window.cut.wall().as_millis();
             parts.retain(|it| it.id.cut_ms == cut_ms && owners.contains(&it.owner));
-            Sources::of_store(store, parts, to)?
+            Sources::of_store(store, parts, destination)?
         }
-        None => Sources::open(matches, to)?,
+        None => Sources::open(matches, destination)?,
     };
     let portions = portions(plan, needs, &sources)?;
     let mut files = vec![(TOPOLOGY.into(), durable_state_of(&plan.topology))];
-    let moved =
+    let identity_files =
         [key_path(identity), certificate_path(identity)].into_iter().filter(|it| it.exists());
-    let moved: Vec<_> = moved.collect();
-    for path in &moved {
+    let identity_files: Vec<_> = identity_files.collect();
+    for path in &identity_files {
         let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
         files.push((path.file_name().expect("the path was joined").into(), bytes));
     }
     let (shard_count, token_secret) = (member.shard_count, plan.topology.token_secret);
-    let new = DirectorySettings { shard_count, token_secret, ..shape(matches, &sources)? };
+    let new =
+        DirectorySettings { shard_count, token_secret, ..directory_settings(matches, &sources)? };
     let id = directory_id(plan.topology.cluster, member);
     Restore { sources: &sources, portions, window: plan.window, new, id, files }
-        .make(matches, to)?;
-    moved.iter().try_for_each(|path| std::fs::remove_file(path).map_err(unwritable(path)))?;
+        .make(matches, destination)?;
+    identity_files
+        .iter()
+        .try_for_each(|path| std::fs::remove_file(path).map_err(write_error(path)))?;
     let Member { name, address, zone, weight, .. } = member;
     let zone = if zone.is_empty() { String::new() } else { format!(" --zone {zone}") };
-    say(&format!(
+    print_line(&format!(
         "restored member {name} of plan {:016x}; start it with --data {} --cluster {address} --node-id {name}{zone} \
          --virtual-nodes {weight}",
         plan.topology.cluster,
-        to.display()
+        destination.display()
     ));
     Ok(())
 }
 
 /// Returns the member of the plan whose key is in the directory `identity`.
 fn member_of<'a>(plan: &'a Plan, identity: &Path) -> Result<&'a Member, String> {
-    let (path, shown) = (key_path(identity), identity.display());
+    let (path, identity_name) = (key_path(identity), identity.display());
     if !matches!(Directory::open(identity), Err(DirectoryError::Absent { .. })) {
         return Err(format!(
-            "{shown} is a node's data directory, whose key cannot be moved; use a directory from `gridkv keygen`"
+            "{identity_name} is a node's data directory, whose key cannot be moved; use a directory from `gridkv keygen`"
         ));
     }
     let key = load_key(&path).map_err(|error| describe(&error))?.ok_or_else(|| {
@@ -161,7 +165,9 @@ fn member_of<'a>(plan: &'a Plan, identity: &Path) -> Result<&'a Member, String> 
         )
     })?;
     let member = plan.topology.member(key.id()).filter(|member| member.key == key.public().0);
-    member.ok_or_else(|| format!("no member of the plan has the key in {shown}, {}", key.public()))
+    member.ok_or_else(|| {
+        format!("no member of the plan has the key in {identity_name}, {}", key.public())
+    })
 }
 
 /// Selects the snapshots that a member needs from the supplied ones.
@@ -171,8 +177,8 @@ fn portions<'a>(
     sources: &'a Sources,
 ) -> Result<Vec<(&'a Source, BTreeSet<Slot>)>, String> {
     let is_planned = |source: &&Source| {
-        let is_known = plan.sources.iter().any(|it| it.directory == source.directory.id());
-        is_known && source.note.cut == plan.window.cut
+        let is_listed = plan.sources.iter().any(|it| it.directory == source.directory.id());
+        is_listed && source.info.cut == plan.window.cut
     };
     if let Some(other) = sources.all.iter().find(|it| !is_planned(it)) {
         return Err(format!(
@@ -198,21 +204,24 @@ fn portions<'a>(
 }
 
 /// Returns the parameters of the new directory.
-fn shape(matches: &ArgMatches, sources: &Sources) -> Result<DirectorySettings, String> {
+fn directory_settings(
+    matches: &ArgMatches,
+    sources: &Sources,
+) -> Result<DirectorySettings, String> {
     let mut config = Config::default();
     // A member without slots may have no snapshot to read.
     if let Some(Source { directory, .. }) = sources.all.first() {
         (config.shards, config.segment) =
             (Some(directory.shard_count()), directory.segment_bytes());
     }
-    let known = config.shards.unwrap_or(1);
+    let default_shard_count = config.shards.unwrap_or(1);
     for name in ["shards", "segment"] {
         if let Some(text) = matches.get_one::<String>(name) {
             let set = config.set_from(name, text, &format!("--{name}"));
             set.map_err(|error| error.to_string())?;
         }
     }
-    let shard_count = config.shards.unwrap_or(known);
+    let shard_count = config.shards.unwrap_or(default_shard_count);
     Ok(DirectorySettings { shard_count, segment_bytes: config.segment, token_secret: random()? })
 }
 
@@ -231,46 +240,46 @@ struct Restore<'a> {
 impl Restore<'_> {
     /// Creates the directory and prints a summary. If a snapshot is damaged, the directory is kept
     /// although an error is returned.
-    fn make(&self, matches: &ArgMatches, to: &Path) -> Result<(), String> {
+    fn make(&self, matches: &ArgMatches, destination: &Path) -> Result<(), String> {
         if let Some(text) = matches.get_one::<String>("scratch") {
             let size = text.parse::<bytesize::ByteSize>();
             let size = size.map_err(|_| "--scratch: expected a size such as 100GiB")?;
             self.sources.set_scratch_limit(size.as_u64());
         }
-        let partial = temporary(to, "restoring")?;
+        let partial = temporary(destination, "restoring")?;
         let restored = self.fill(&partial).and_then(|restored| {
-            std::fs::rename(&partial, to)
-                .and_then(|()| sync_parent(to))
-                .map_err(|error| format!("cannot create {}: {error}", to.display()))?;
+            std::fs::rename(&partial, destination)
+                .and_then(|()| sync_parent(destination))
+                .map_err(|error| format!("cannot create {}: {error}", destination.display()))?;
             Ok(restored)
         });
         if restored.is_err() {
             // Report the original error, not a cleanup failure.
             let _ = std::fs::remove_dir_all(&partial);
         }
-        self.report(&restored?, &to.display().to_string())
+        self.report(&restored?, &destination.display().to_string())
     }
 
     /// Writes the records and the additional files into the temporary directory, and syncs it.
     fn fill(&self, partial: &Path) -> Result<Restored, String> {
         let created = Directory::create_as(partial, &self.new, self.id);
         let directory = created.map_err(|error| describe(&error))?;
-        let method = probe(partial).map_err(unwritable(partial))?.method;
+        let method = probe(partial).map_err(write_error(partial))?.method;
         let portions = self.portions.iter();
         let portions =
             portions.map(|(source, slots)| Portion { snapshot: &source.directory, slots });
         let portions: Vec<Portion<'_>> = portions.collect();
-        let fetch = |at: usize, shard| self.sources.fetch(self.portions[at].0, shard);
+        let fetch = |index: usize, shard| self.sources.fetch(self.portions[index].0, shard);
         let restored = restore_portions(&portions, &fetch, self.window, &directory, method);
         let restored = restored.map_err(|error| describe(&error))?;
         for (name, bytes) in &self.files {
             sources::write_new(&partial.join(name), bytes)?;
         }
-        File::open(partial).and_then(|it| it.sync_all()).map_err(unwritable(partial))?;
+        File::open(partial).and_then(|it| it.sync_all()).map_err(write_error(partial))?;
         Ok(restored)
     }
 
-    fn report(&self, restored: &Restored, to: &str) -> Result<(), String> {
+    fn report(&self, restored: &Restored, destination: &str) -> Result<(), String> {
         let Restored { key_count, damaged_count, missing_count, .. } = *restored;
         let fetched_bytes = self.sources.fetched_bytes();
         let check = match self.sources.all.first().filter(|_| fetched_bytes.is_none()) {
@@ -279,21 +288,21 @@ impl Restore<'_> {
         };
         if damaged_count > 0 {
             return Err(format!(
-                "{to} contains the {key_count} readable keys, but {damaged_count} locations in the snapshot are \
+                "{destination} contains the {key_count} readable keys, but {damaged_count} locations in the snapshot are \
                  damaged; {check} lists them"
             ));
         }
         if missing_count > 0 {
             return Err(format!(
-                "{to} is missing {missing_count} keys that the snapshot should contain; {check} may show why"
+                "{destination} is missing {missing_count} keys that the snapshot should contain; {check} may show why"
             ));
         }
         let (records, shards) = (restored.read_record_count, restored.read_shard_count);
         let fetched =
-            fetched_bytes.map(|it| format!(", fetched {}", human(it))).unwrap_or_default();
-        let bytes = human(restored.payload_bytes);
-        say(&format!(
-            "restored {key_count} keys of {bytes} into {to}; read {records} records in {shards} shards{fetched}"
+            fetched_bytes.map(|it| format!(", fetched {}", format_bytes(it))).unwrap_or_default();
+        let bytes = format_bytes(restored.payload_bytes);
+        print_line(&format!(
+            "restored {key_count} keys of {bytes} into {destination}; read {records} records in {shards} shards{fetched}"
         ));
         Ok(())
     }

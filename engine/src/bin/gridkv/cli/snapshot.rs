@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use gridkv_core::resp::{Value, encode_command, parse_reply};
 
-use super::admin::{self, Wire, admin_address, admin_flags, connect};
-use super::{flag, required, say};
+use super::admin::{self, NodeStream, admin_address, admin_flags, connect};
+use super::{flag, print_line, required};
 
 /// Maximum size of a reply, in bytes.
 const REPLY_BYTES_MAX: usize = 64 << 10;
@@ -31,11 +31,14 @@ pub(super) fn command() -> Command {
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
-    let taken =
-        if matches.get_flag("cluster") { snapshot_all_members(matches) } else { ask(matches) };
-    match taken {
+    let result = if matches.get_flag("cluster") {
+        snapshot_all_members(matches)
+    } else {
+        send_request(matches)
+    };
+    match result {
         Ok(path) => {
-            say(&path);
+            print_line(&path);
             ExitCode::SUCCESS
         }
         Err(problem) => crate::fail(&problem),
@@ -46,11 +49,12 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
 /// directory.
 fn snapshot_all_members(matches: &ArgMatches) -> Result<String, String> {
     let name = matches.get_one::<String>("name").ok_or("a cluster snapshot requires a name")?;
-    let taken = admin::ask(&admin_address(matches)?, "POST", &format!("/snapshot?name={name}"))?;
-    Ok(taken.trim_end().to_owned())
+    let result =
+        admin::send_request(&admin_address(matches)?, "POST", &format!("/snapshot?name={name}"))?;
+    Ok(result.trim_end().to_owned())
 }
 
-fn ask(matches: &ArgMatches) -> Result<String, String> {
+fn send_request(matches: &ArgMatches) -> Result<String, String> {
     let address = required(matches, "node");
     let (user, mut stream) = connect(address, "tls://", None)?;
     let password = matches.get_one::<String>("password").cloned();
@@ -59,26 +63,26 @@ fn ask(matches: &ArgMatches) -> Result<String, String> {
         call(&mut *stream, &[b"AUTH", user.as_bytes(), password.as_bytes()])?;
     }
     let name = matches.get_one::<String>("name");
-    let mut words: Vec<&[u8]> = vec![b"GRIDKV", b"SNAPSHOT"];
-    words.extend(name.map(|name| name.as_bytes()));
-    match call(&mut *stream, &words)? {
+    let mut arguments: Vec<&[u8]> = vec![b"GRIDKV", b"SNAPSHOT"];
+    arguments.extend(name.map(|name| name.as_bytes()));
+    match call(&mut *stream, &arguments)? {
         Value::Bulk(path) => Ok(String::from_utf8_lossy(&path).into_owned()),
         other => Err(format!("unexpected reply from {address}: {other:?}; is it a GridKV node?")),
     }
 }
 
 /// Sends a command and waits for its reply. There is no timeout, because a snapshot can take long.
-fn call(stream: &mut dyn Wire, words: &[&[u8]]) -> Result<Value, String> {
-    let broken = |error: std::io::Error| format!("the node closed the connection: {error}");
+fn call(stream: &mut dyn NodeStream, arguments: &[&[u8]]) -> Result<Value, String> {
+    let io_error = |error: std::io::Error| format!("the node closed the connection: {error}");
     let mut request = Vec::new();
-    encode_command(&mut request, words);
-    stream.write_all(&request).map_err(broken)?;
+    encode_command(&mut request, arguments);
+    stream.write_all(&request).map_err(io_error)?;
     let mut input = Vec::new();
     let mut chunk = [0; 4_096];
     while input.len() < REPLY_BYTES_MAX {
-        let len = stream.read(&mut chunk).map_err(broken)?;
+        let len = stream.read(&mut chunk).map_err(io_error)?;
         if len == 0 {
-            return Err(broken(std::io::ErrorKind::UnexpectedEof.into()));
+            return Err(io_error(std::io::ErrorKind::UnexpectedEof.into()));
         }
         input.extend_from_slice(&chunk[..len]);
         match parse_reply(&input) {

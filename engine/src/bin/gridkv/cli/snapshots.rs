@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::{ArgMatches, Command};
 use gridkv::remote::{Store, UploadedPart, list_parts};
 
-use super::{flag, say, sources};
+use super::{flag, print_line, sources};
 
 /// The last millisecond of the year 9999. Later times cannot be formatted.
 const CUT_MS_MAX: u64 = 253_402_300_799_999;
@@ -23,17 +23,21 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
 
 fn list(matches: &ArgMatches) -> Result<(), String> {
     let store = sources::store(matches)?.expect("clap enforces required arguments");
-    for parts in list_parts(&*store)?.chunk_by(|one, next| one.id == next.id) {
+    for parts in list_parts(&*store)?.chunk_by(|previous, next| previous.id == next.id) {
         let id = &parts[0].id;
         let time = UNIX_EPOCH + Duration::from_millis(id.cut_ms.min(CUT_MS_MAX));
         let time = humantime::format_rfc3339_seconds(time);
-        say(&format!("{id}  {time}  {} parts  {}", parts.len(), state(&*store, parts)));
+        print_line(&format!(
+            "{id}  {time}  {} parts  {}",
+            parts.len(),
+            describe_state(&*store, parts)
+        ));
     }
     Ok(())
 }
 
 /// Describes a snapshot as complete, damaged or missing parts.
-fn state(store: &dyn Store, parts: &[UploadedPart]) -> String {
+fn describe_state(store: &dyn Store, parts: &[UploadedPart]) -> String {
     if let Some(damaged) = parts.iter().find(|it| it.is_damaged) {
         return format!("has damaged records in {}", damaged.owner);
     }
@@ -44,6 +48,6 @@ fn state(store: &dyn Store, parts: &[UploadedPart]) -> String {
     {
         Ok(missing) if missing.is_empty() => "complete".to_owned(),
         Ok(missing) => format!("missing {}", missing.join(", ")),
-        Err(why) => why.clone(),
+        Err(reason) => reason.clone(),
     }
 }

@@ -19,7 +19,7 @@ use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_storage::directory::{Directory, Part, SnapshotFiles, SnapshotInfo};
 use gridkv_storage::file::Window;
 
-use super::{describe, flag, say};
+use super::{describe, flag, print_line};
 
 /// The name that selects the newest complete snapshot in a store.
 const LATEST: &str = "latest";
@@ -44,7 +44,7 @@ pub(super) fn store(matches: &ArgMatches) -> Result<Option<Box<dyn Store>>, Stri
         target.open(Config::default().uploads.timeout, Arc::default())
     };
     let store = matches.get_one::<String>("at").map(open).transpose();
-    store.map_err(|why| format!("--at: {why}"))
+    store.map_err(|reason| format!("--at: {reason}"))
 }
 
 /// A snapshot of one node.
@@ -52,9 +52,9 @@ pub(super) struct Source {
     /// The name used in messages.
     pub(super) label: String,
     pub(super) directory: Directory,
-    pub(super) note: SnapshotInfo,
+    pub(super) info: SnapshotInfo,
     /// Set if the snapshot is in a remote store.
-    sent: Option<(UploadedPart, Receipt)>,
+    uploaded: Option<(UploadedPart, Receipt)>,
 }
 
 /// Snapshots that were taken together.
@@ -86,7 +86,7 @@ impl Sources {
             }
         };
         let first = &sources.all[0];
-        if let Some(other) = sources.all.iter().find(|it| it.note.cut != first.note.cut) {
+        if let Some(other) = sources.all.iter().find(|it| it.info.cut != first.info.cut) {
             return Err(format!(
                 "{} and {} were not taken together; use `gridkv snapshot NAME --cluster` to snapshot all members",
                 first.label, other.label
@@ -109,19 +109,19 @@ impl Sources {
     /// Fails if the snapshots do not cover all slots, unless `--partial` is given. Returns true if
     /// every member's snapshot is present, and otherwise prints the missing members.
     pub(super) fn check_coverage(&self, matches: &ArgMatches) -> Result<bool, String> {
-        let parts: Vec<Option<&Part>> = self.all.iter().map(|it| it.note.part.as_ref()).collect();
+        let parts: Vec<Option<&Part>> = self.all.iter().map(|it| it.info.part.as_ref()).collect();
         let gaps = Gaps::of(&parts);
         if gaps.slot_count > 0 && !matches.get_flag("partial") {
             return Err(gaps.to_string());
         }
         if !gaps.members.is_empty() {
-            say(&gaps.to_string());
+            print_line(&gaps.to_string());
         }
         Ok(gaps.members.is_empty())
     }
 
     pub(super) fn window(&self) -> Window {
-        Window::of(self.all.iter().map(|it| &it.note)).expect("a snapshot was opened")
+        Window::of(self.all.iter().map(|it| &it.info)).expect("a snapshot was opened")
     }
 
     /// Sets how many bytes of fetched shards may stay on disk.
@@ -136,7 +136,7 @@ impl Sources {
 
     /// Fetches the files of a shard. May delete those of the previous shard.
     pub(super) fn fetch(&self, source: &Source, shard: u16) -> Result<(), String> {
-        let Some((scratch, (part, receipt))) = self.scratch.as_ref().zip(source.sent.as_ref())
+        let Some((scratch, (part, receipt))) = self.scratch.as_ref().zip(source.uploaded.as_ref())
         else {
             return Ok(());
         };
@@ -145,16 +145,16 @@ impl Sources {
             return Ok(());
         }
         if let Some(transient_shard) = scratch.transient_shard.take() {
-            std::fs::remove_dir_all(&transient_shard).map_err(unwritable(&transient_shard))?;
+            std::fs::remove_dir_all(&transient_shard).map_err(write_error(&transient_shard))?;
         }
-        std::fs::create_dir(&path).map_err(unwritable(&path))?;
+        std::fs::create_dir(&path).map_err(write_error(&path))?;
         let (folder, mut bytes) = (SnapshotFiles::folder_of(shard), 0);
         for file in receipt.files.iter().filter(|file| file.path.starts_with(&folder)) {
             scratch.fetch(part, file)?;
             bytes += file.bytes;
         }
         match scratch.budget_bytes.get().checked_sub(bytes) {
-            Some(left) => scratch.budget_bytes.set(left),
+            Some(remaining) => scratch.budget_bytes.set(remaining),
             None => *scratch.transient_shard.borrow_mut() = Some(path),
         }
         Ok(())
@@ -163,30 +163,30 @@ impl Sources {
 
 fn open_local(path: &str) -> Result<Source, String> {
     let opened = Directory::open_snapshot(Path::new(path));
-    let (directory, note) = opened.map_err(|error| describe(&error))?;
-    Ok(Source { label: path.to_owned(), directory, note, sent: None })
+    let (directory, info) = opened.map_err(|error| describe(&error))?;
+    Ok(Source { label: path.to_owned(), directory, info, uploaded: None })
 }
 
-/// Returns the parts of the snapshot selected by `wanted`: an ID, the newest snapshot with that
+/// Returns the parts of the snapshot selected by `selector`: an ID, the newest snapshot with that
 /// name, or the newest complete one for `latest`.
-fn choose(store: &dyn Store, wanted: &str) -> Result<Vec<UploadedPart>, String> {
+fn choose(store: &dyn Store, selector: &str) -> Result<Vec<UploadedPart>, String> {
     let all = list_parts(store)?;
     let of = |id: &SnapshotId| all.iter().filter(|it| it.id == *id).cloned().collect::<Vec<_>>();
-    let is_meant = |it: &&UploadedPart| it.id.name == wanted || it.id.to_string() == wanted;
-    if let Some(named) = all.iter().rfind(is_meant) {
+    let is_match = |it: &&UploadedPart| it.id.name == selector || it.id.to_string() == selector;
+    if let Some(named) = all.iter().rfind(is_match) {
         return Ok(of(&named.id));
     }
-    if wanted != LATEST {
+    if selector != LATEST {
         return Err(format!(
-            "snapshot `{wanted}` not found; list the snapshots with `gridkv snapshots --at TARGET`"
+            "snapshot `{selector}` not found; list the snapshots with `gridkv snapshots --at TARGET`"
         ));
     }
-    for parts in all.chunk_by(|one, next| one.id == next.id).rev() {
+    for parts in all.chunk_by(|previous, next| previous.id == next.id).rev() {
         let UploadedPart { id, is_damaged, .. } = &parts[0];
         if !is_damaged && parts[0].receipt(store)?.missing_members(id, parts).is_empty() {
             return Ok(parts.to_vec());
         }
-        say(&format!("skipping {id}, which is incomplete"));
+        print_line(&format!("skipping {id}, which is incomplete"));
     }
     Err("no complete snapshot found; list the snapshots with `gridkv snapshots --at TARGET`"
         .to_owned())
@@ -206,8 +206,8 @@ struct Scratch {
 impl Scratch {
     fn make(store: Box<dyn Store>, sibling: &Path) -> Result<Self, String> {
         let path = temporary(sibling, "fetching")?;
-        let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
-        made.map_err(unwritable(&path))?;
+        let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
+        created.map_err(write_error(&path))?;
         // Leave most of the disk for the restored directory.
         let free_bytes = rustix::fs::statvfs(&path).map_or(0, |it| it.f_bavail * it.f_frsize);
         let budget_bytes = Cell::new(free_bytes / 4);
@@ -223,26 +223,28 @@ impl Scratch {
     /// Fetches the metadata of a remote snapshot, and checks it against the receipt.
     fn open(&self, part: UploadedPart) -> Result<Source, String> {
         let (receipt, path) = (part.receipt(&*self.store)?, self.path.join(&part.owner));
-        std::fs::create_dir(&path).map_err(unwritable(&path))?;
+        std::fs::create_dir(&path).map_err(write_error(&path))?;
         let is_description =
             |file: &&UploadedFile| SnapshotFiles::DESCRIPTION.contains(&&*file.path);
         receipt.files.iter().filter(is_description).try_for_each(|it| self.fetch(&part, it))?;
         let label = format!("{} of {}", part.id, part.owner);
         // A shard with a missing file would otherwise appear intact.
         let logs = SnapshotFiles::open(&path).map_err(|error| describe(&error))?.logs;
-        let sent: BTreeSet<_> = receipt.files.iter().map(|it| (&it.path, it.bytes)).collect();
-        if let Some((file, _)) = logs.iter().find(|(file, bytes)| !sent.contains(&(file, *bytes))) {
+        let uploaded: BTreeSet<_> = receipt.files.iter().map(|it| (&it.path, it.bytes)).collect();
+        if let Some((file, _)) =
+            logs.iter().find(|(file, bytes)| !uploaded.contains(&(file, *bytes)))
+        {
             return Err(format!("the receipt of {label} does not list {file}"));
         }
-        let (directory, note) = Directory::open_description(&path).map_err(|it| describe(&it))?;
-        Ok(Source { label, directory, note, sent: Some((part, receipt)) })
+        let (directory, info) = Directory::open_description(&path).map_err(|it| describe(&it))?;
+        Ok(Source { label, directory, info, uploaded: Some((part, receipt)) })
     }
 
     fn fetch(&self, part: &UploadedPart, file: &UploadedFile) -> Result<(), String> {
         let bytes = part.fetch(&*self.store, file)?;
         self.fetched_bytes.set(self.fetched_bytes.get() + file.bytes);
         let path = self.path.join(&part.owner).join(&file.path);
-        std::fs::write(&path, bytes).map_err(unwritable(&path))
+        std::fs::write(&path, bytes).map_err(write_error(&path))
     }
 }
 
@@ -270,12 +272,13 @@ pub(super) fn temporary(sibling: &Path, extension: &str) -> Result<PathBuf, Stri
 
 /// Creates a new file with owner-only permissions, writes it and syncs it.
 pub(super) fn write_new(path: &Path, bytes: &[u8]) -> Result<(), String> {
-    let made = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-    made.and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
-        .map_err(unwritable(path))
+    let created = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+    created
+        .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_all()))
+        .map_err(write_error(path))
 }
 
-pub(super) fn unwritable(path: &Path) -> impl FnOnce(std::io::Error) -> String {
+pub(super) fn write_error(path: &Path) -> impl FnOnce(std::io::Error) -> String {
     move |error| format!("cannot write to {}: {error}", path.display())
 }
 
@@ -289,17 +292,17 @@ struct Gaps {
 
 impl Gaps {
     fn of(parts: &[Option<&Part>]) -> Self {
-        let has = |part: &Part, slot| {
+        let has_slot = |part: &Part, slot| {
             part.slots.iter().any(|(first, last)| (*first..=*last).contains(&slot))
         };
         let is_missing =
-            |slot: &u16| !parts.iter().any(|it| it.is_none_or(|part| has(part, *slot)));
-        let given: BTreeSet<&String> = parts.iter().flatten().map(|part| &part.member).collect();
+            |slot: &u16| !parts.iter().any(|it| it.is_none_or(|part| has_slot(part, *slot)));
+        let supplied: BTreeSet<&String> = parts.iter().flatten().map(|part| &part.member).collect();
         let all: BTreeSet<&String> =
             parts.iter().flatten().flat_map(|part| &part.members).collect();
         Self {
             slot_count: (0..SLOT_COUNT).filter(is_missing).count(),
-            members: all.difference(&given).map(ToString::to_string).collect(),
+            members: all.difference(&supplied).map(ToString::to_string).collect(),
         }
     }
 }

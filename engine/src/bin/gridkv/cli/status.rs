@@ -10,8 +10,8 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, ArgMatches, Command};
 use serde_json::Value;
 
-use super::admin::{admin_address, admin_flags, ask};
-use super::{human, say};
+use super::admin::{admin_address, admin_flags, send_request};
+use super::{format_bytes, print_line};
 
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
@@ -41,23 +41,23 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     };
     if matches.get_flag("json") {
         // The JSON contains the verdict, so the exit status does not reflect it.
-        return match ask(address, "GET", "/status") {
+        return match send_request(address, "GET", "/status") {
             Ok(text) => {
-                say(text.trim_end());
+                print_line(text.trim_end());
                 ExitCode::SUCCESS
             }
             Err(problem) => crate::fail(&problem),
         };
     }
     while matches.get_flag("watch") {
-        let (Ok((shown, _)) | Err(shown)) = fetch_status(address);
+        let (Ok((output, _)) | Err(output)) = fetch_status(address);
         // Clears the screen first.
-        say(&format!("\x1b[H\x1b[2J{}", shown.trim_end()));
+        print_line(&format!("\x1b[H\x1b[2J{}", output.trim_end()));
         std::thread::sleep(WATCH_INTERVAL);
     }
     match fetch_status(address) {
-        Ok((shown, status)) => {
-            say(shown.trim_end());
+        Ok((output, status)) => {
+            print_line(output.trim_end());
             ExitCode::from(status)
         }
         Err(problem) => {
@@ -69,15 +69,15 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
 
 /// Returns the formatted status of a node and the exit status.
 fn fetch_status(address: &str) -> Result<(String, u8), String> {
-    let text = ask(address, "GET", "/status")?;
+    let text = send_request(address, "GET", "/status")?;
     let status = serde_json::from_str::<Value>(&text)
         .map_err(|error| format!("{address} sent an invalid status: {error}"))?;
-    let ended = match status["verdict"].as_str() {
+    let exit_status = match status["verdict"].as_str() {
         Some("ok") => 0,
         Some("degraded") => DEGRADED,
         _ => DOWN,
     };
-    Ok((table(&status), ended))
+    Ok((format_status(&status), exit_status))
 }
 
 /// Writes the verdict and the node's main metrics.
@@ -89,13 +89,13 @@ fn write_summary(out: &mut String, status: &Value) {
     // Writing to a `String` cannot fail.
     let _ = writeln!(out, "{verdict}{separator}{}", reasons.join("; "));
     let number = |name: &str| status[name].as_f64().unwrap_or(0.0);
-    let size = |name: &str| human(status[name].as_u64().unwrap_or(0));
-    let up = Duration::from_secs(status["uptime_seconds"].as_u64().unwrap_or(0));
+    let size = |name: &str| format_bytes(status[name].as_u64().unwrap_or(0));
+    let uptime = Duration::from_secs(status["uptime_seconds"].as_u64().unwrap_or(0));
     let _ = write!(
         out,
         "gridkv {}, up {}: {} keys, {} of memory",
         text(&status["version"]),
-        humantime::format_duration(up),
+        humantime::format_duration(uptime),
         status["live_keys"],
         size("memory_bytes"),
     );
@@ -114,7 +114,7 @@ fn write_summary(out: &mut String, status: &Value) {
 }
 
 /// Formats the status as human-readable tables.
-fn table(status: &Value) -> String {
+fn format_status(status: &Value) -> String {
     let mut out = String::new();
     let rows = |name: &str| status[name].as_array().cloned().unwrap_or_default();
     write_summary(&mut out, status);
@@ -131,8 +131,8 @@ fn table(status: &Value) -> String {
         text(&status["replicas"]),
         text(&status["standing"]),
     );
-    if let Some(why) = status["refused"].as_str() {
-        let _ = writeln!(out, "not admitted to the cluster: {why}");
+    if let Some(reason) = status["refused"].as_str() {
+        let _ = writeln!(out, "not admitted to the cluster: {reason}");
     }
     write_members(&mut out, &rows("members"));
     let shards = rows("shards").into_iter().map(|shard| {
@@ -141,8 +141,8 @@ fn table(status: &Value) -> String {
             .map(|name| text(&shard[*name]))
             .collect()
     });
-    let heads = ["SHARD", "CORE", "KEYS", "TOMBSTONES", "ACCEPTS WRITES"];
-    write_table(&mut out, &heads, &shards.collect::<Vec<_>>());
+    let headers = ["SHARD", "CORE", "KEYS", "TOMBSTONES", "ACCEPTS WRITES"];
+    write_table(&mut out, &headers, &shards.collect::<Vec<_>>());
     let lag = rows("lag")
         .into_iter()
         .map(|lag| ["id", "core", "writes", "lost"].iter().map(|name| text(&lag[*name])).collect());
@@ -169,13 +169,13 @@ fn write_changes(out: &mut String, status: &Value) {
     if let Some(moving) = status["moving"].as_u64().filter(|moving| *moving > 0) {
         let since = status["moving_since"].as_array().cloned().unwrap_or_default();
         let since: Vec<u64> = since.iter().filter_map(Value::as_u64).collect();
-        let left = match since[..] {
+        let estimate = match since[..] {
             [seconds, first] if first > moving && seconds > 0 => {
                 format!(", about {} s remaining", seconds * moving / (first - moving))
             }
             _ => String::new(),
         };
-        let _ = writeln!(out, "\n{moving} of 16384 slots are migrating to other members{left}");
+        let _ = writeln!(out, "\n{moving} of 16384 slots are migrating to other members{estimate}");
     }
     for member in status["leaving"].as_array().into_iter().flatten() {
         let _ = writeln!(out, "{} is leaving", text(member));
@@ -231,21 +231,21 @@ fn write_members(out: &mut String, members: &[Value]) {
             skew.map_or_else(|| "-".to_owned(), |skew| format!("{skew} ms")),
         ]
     });
-    let heads = ["MEMBER", "STATE", "ADDRESS", "CLIENTS", "ZONE", "KEYS", "INCARNATION", "CLOCK"];
-    write_table(out, &heads, &members.collect::<Vec<_>>());
+    let headers = ["MEMBER", "STATE", "ADDRESS", "CLIENTS", "ZONE", "KEYS", "INCARNATION", "CLOCK"];
+    write_table(out, &headers, &members.collect::<Vec<_>>());
 }
 
 /// Writes a table whose columns are as wide as their longest cell.
-fn write_table(out: &mut String, heads: &[&str], rows: &[Vec<String>]) {
-    let mut widths: Vec<usize> = heads.iter().map(|head| head.len()).collect();
+fn write_table(out: &mut String, headers: &[&str], rows: &[Vec<String>]) {
+    let mut widths: Vec<usize> = headers.iter().map(|header| header.len()).collect();
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = (*width).max(cell.len());
         }
     }
-    let heads: Vec<String> = heads.iter().map(|head| (*head).to_owned()).collect();
+    let headers: Vec<String> = headers.iter().map(|header| (*header).to_owned()).collect();
     out.push('\n');
-    for row in std::iter::once(&heads).chain(rows) {
+    for row in std::iter::once(&headers).chain(rows) {
         let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
         let line = cells.collect::<Vec<_>>().join("  ");
         let _ = writeln!(out, "{}", line.trim_end());

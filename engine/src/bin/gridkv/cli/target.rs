@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use gridkv_core::resp::{ReplyScanner, Value, encode_command, parse_reply};
 
-use super::admin::{Wire, connect};
+use super::admin::{NodeStream, connect};
 
 /// Maximum number of requests and of bytes sent before their replies are read.
 const BATCH_COUNT: usize = 512;
@@ -24,7 +24,7 @@ const TRANSIENT_ERRORS: [&str; 3] = ["NOQUORUM ", "LOADING ", "TRYAGAIN "];
 /// A connection that pipelines writes to a node and retries those that fail transiently.
 pub(super) struct Target {
     address: String,
-    stream: Box<dyn Wire>,
+    stream: Box<dyn NodeStream>,
     /// The node's maximum value size, or `usize::MAX` if unknown.
     pub(super) value_bytes_max: usize,
     /// The encoded outstanding requests. `outstanding` records the offset at which each one ends.
@@ -64,7 +64,7 @@ impl Target {
             written_count: 0,
         };
         // Without permission for `CONFIG GET`, the limit stays unknown until a value exceeds it.
-        if let Value::Array(pair) = target.ask(&[b"CONFIG", b"GET", b"proto-max-bulk-len"])?
+        if let Value::Array(pair) = target.call(&[b"CONFIG", b"GET", b"proto-max-bulk-len"])?
             && let Some(Value::Bulk(text)) = pair.get(1)
             && let Some(bytes) = std::str::from_utf8(text).ok().and_then(|it| it.parse().ok())
         {
@@ -80,9 +80,9 @@ impl Target {
         expires_at: Option<u64>,
     ) -> Result<(), String> {
         let time = expires_at.map(|at| at.to_string());
-        let mut words = vec![b"SET", key, value];
-        words.extend(time.iter().flat_map(|time| [b"PXAT", time.as_bytes()]));
-        self.send(&words, key)
+        let mut arguments = vec![b"SET", key, value];
+        arguments.extend(time.iter().flat_map(|time| [b"PXAT", time.as_bytes()]));
+        self.send(&arguments, key)
     }
 
     /// Replaces a key with a `DUMP` payload.
@@ -99,7 +99,7 @@ impl Target {
     /// Returns the number of keys that the node has evicted since it started, or 0 without
     /// permission for `INFO`.
     pub(super) fn evicted_count(&mut self) -> Result<u64, String> {
-        let Value::Bulk(info) = self.ask(&[b"INFO", b"stats"])? else { return Ok(0) };
+        let Value::Bulk(info) = self.call(&[b"INFO", b"stats"])? else { return Ok(0) };
         let info = String::from_utf8_lossy(&info);
         Ok(info
             .lines()
@@ -113,12 +113,13 @@ impl Target {
     }
 
     /// Queues a write to `key`, and flushes the batch if it is full.
-    fn send(&mut self, words: &[&[u8]], key: &[u8]) -> Result<(), String> {
-        let is_large = words.iter().map(|word| word.len()).sum::<usize>() >= LARGE_REQUEST_BYTES;
+    fn send(&mut self, arguments: &[&[u8]], key: &[u8]) -> Result<(), String> {
+        let is_large =
+            arguments.iter().map(|argument| argument.len()).sum::<usize>() >= LARGE_REQUEST_BYTES;
         if is_large {
             self.flush_batch()?;
         }
-        encode_command(&mut self.requests, words);
+        encode_command(&mut self.requests, arguments);
         self.outstanding.push(Outstanding { end: self.requests.len(), key: key.to_vec() });
         if is_large {
             return self.flush_large();
@@ -191,8 +192,8 @@ impl Target {
     }
 
     /// Sends one request and returns its reply. No other request may be in flight.
-    pub(super) fn ask(&mut self, words: &[&[u8]]) -> Result<Value, String> {
-        encode_command(&mut self.requests, words);
+    pub(super) fn call(&mut self, arguments: &[&[u8]]) -> Result<Value, String> {
+        encode_command(&mut self.requests, arguments);
         self.write()?;
         self.requests.clear();
         self.reply()
@@ -205,7 +206,7 @@ impl Target {
 }
 
 /// Connects to a node's client port and authenticates.
-pub(super) fn open(address: &str) -> Result<Box<dyn Wire>, String> {
+pub(super) fn open(address: &str) -> Result<Box<dyn NodeStream>, String> {
     let (user, mut stream) = connect(address, "tls://", Some(TIMEOUT))?;
     if let Ok(password) = std::env::var("GRIDKV_PASSWORD") {
         let mut request = Vec::new();
@@ -230,7 +231,7 @@ pub(super) fn server_info(address: &str) -> Result<String, String> {
 }
 
 /// Reads the next reply. `received` holds bytes that have already been read.
-fn next_reply(stream: &mut Box<dyn Wire>, received: &mut Vec<u8>) -> Result<Value, String> {
+fn next_reply(stream: &mut Box<dyn NodeStream>, received: &mut Vec<u8>) -> Result<Value, String> {
     let mut scanner = ReplyScanner::new();
     let mut chunk = [0; 16 << 10];
     loop {

@@ -6,7 +6,7 @@ use std::time::Instant;
 use gridkv_cluster::identity::Identity as NodeIdentity;
 
 use crate::config::{CertificateUser, TlsConfig};
-use crate::error::{OpenError, wrong};
+use crate::error::{OpenError, invalid_option};
 
 #[derive(Debug)]
 pub(crate) enum Identity {}
@@ -84,5 +84,5 @@ pub(crate) fn names(secure: &Secure, _: CertificateUser) -> Vec<String> {
 }
 
 pub(crate) fn nodes(_: &NodeIdentity) -> Result<Nodes, OpenError> {
-    Err(wrong("cluster_security", "gridkv was built without TLS"))
+    Err(invalid_option("cluster_security", "gridkv was built without TLS"))
 }

@@ -13,24 +13,24 @@ use crate::error::OpenError;
 ///
 /// Describes the problem with the options or the files.
 pub(crate) fn identify(config: &TlsConfig) -> Result<Identity, String> {
-    let asks_clients = config.client_certificates != ClientCertificates::Off;
+    let verifies_clients = config.client_certificates != ClientCertificates::Off;
     if config.certificate.as_os_str().is_empty() || config.key.as_os_str().is_empty() {
         return Err("tls_cert and tls_key are required".to_owned());
     }
-    if asks_clients && config.clients.is_none() {
+    if verifies_clients && config.clients.is_none() {
         return Err("tls_clients needs tls_ca to verify client certificates".to_owned());
     }
     Identity::open(Files {
         certificate: config.certificate.clone(),
         key: config.key.clone(),
-        clients: config.clients.clone().filter(|_| asks_clients),
+        clients: config.clients.clone().filter(|_| verifies_clients),
         requires_client_certificate: config.client_certificates == ClientCertificates::Required,
     })
 }
 
 /// Returns the names in a client's certificate that may identify a user.
-pub(crate) fn names(secure: &Secure, wanted: CertificateUser) -> Vec<String> {
-    match wanted {
+pub(crate) fn names(secure: &Secure, mapping: CertificateUser) -> Vec<String> {
+    match mapping {
         CertificateUser::Off => Vec::new(),
         CertificateUser::Common => secure.names(NameKind::Common),
         CertificateUser::Uri => secure.names(NameKind::Uri),

@@ -9,7 +9,7 @@ pub(in crate::standalone) fn each_request_completes(node: &Node) {
     let queues =
         || node.cores.iter().flatten().map(|core| core.queue_lengths()).collect::<Vec<_>>();
     assert!(
-        node.iteration_count < node.answered_at + ITERATION_COUNT_MAX,
+        node.iteration_count < node.last_reply_at + ITERATION_COUNT_MAX,
         "a request never ends: {:?}",
         queues()
     );

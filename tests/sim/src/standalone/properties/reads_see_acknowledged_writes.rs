@@ -9,7 +9,7 @@ pub(super) fn check(history: &History, read: &Entry) -> bool {
             .iter()
             .rev()
             .filter(|it| it.precedes(read) && matches!(it.action, Action::Read(_)));
-        let last_read = earlier.flat_map(Entry::values).find(|(its, _)| *its == key);
+        let last_read = earlier.flat_map(Entry::values).find(|(read_key, _)| *read_key == key);
         for write in history.surviving_writes(key, read).filter(|it| !list.contains(&it.number)) {
             assert!(!write.precedes(read), "an acknowledged write is lost: {write:?} {read:?}");
             let was_read = last_read.is_some_and(|(_, list)| list.contains(&write.number));

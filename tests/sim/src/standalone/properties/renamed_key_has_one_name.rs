@@ -5,12 +5,17 @@ use crate::standalone::history::{Action, Entry, History, Verdict};
 pub(super) fn check(history: &History, read: &Entry) -> bool {
     let Action::Count(count) = read.action else { return false };
     let is_torn = |it: &Entry| {
-        it.action == Action::Rename && it.verdict == Verdict::Unknown && it.begun_at < read.ended_at
+        it.action == Action::Rename
+            && it.verdict == Verdict::Unknown
+            && it.started_at < read.completed_at
     };
     if history.entries.iter().any(is_torn) {
         return false;
     }
-    let may_be_gone = history.evicts || history.removals(&read.keys[0], read).next().is_some();
-    assert!(count == 1 || (count == 0 && may_be_gone), "a read sees a part of a rename: {read:?}");
+    let may_be_removed = history.evicts || history.removals(&read.keys[0], read).next().is_some();
+    assert!(
+        count == 1 || (count == 0 && may_be_removed),
+        "a read sees a part of a rename: {read:?}"
+    );
     true
 }

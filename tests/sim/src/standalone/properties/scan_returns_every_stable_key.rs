@@ -4,8 +4,8 @@ use crate::standalone::history::{Action, Entry, History};
 
 pub(super) fn check(history: &History, scan: &Entry) -> bool {
     let Action::Scan(counts) = &scan.action else { return false };
-    let may_be_gone = history.evicts || history.removals(&scan.keys[0], scan).next().is_some();
-    let is_right = |count: &usize| *count == 1 || (*count == 0 && may_be_gone);
-    assert!(counts.iter().all(is_right), "a scan misses or repeats a key: {scan:?}");
-    !may_be_gone
+    let may_be_removed = history.evicts || history.removals(&scan.keys[0], scan).next().is_some();
+    let is_valid = |count: &usize| *count == 1 || (*count == 0 && may_be_removed);
+    assert!(counts.iter().all(is_valid), "a scan misses or repeats a key: {scan:?}");
+    !may_be_removed
 }

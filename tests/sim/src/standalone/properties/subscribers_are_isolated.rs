@@ -12,13 +12,13 @@ pub(in crate::standalone) const DELAY_ROUNDS_MAX: usize = 40;
 pub(in crate::standalone) fn subscribers_are_isolated(subscriber: &mut Subscriber, round: usize) {
     let Subscriber { expected, received, is_bystander, disconnect, .. } = subscriber;
     let mut rest = &received[..];
-    while let Some(its) =
-        expected.iter_mut().find(|its| its.front().is_some_and(|it| rest.starts_with(&it.1)))
+    while let Some(queue) =
+        expected.iter_mut().find(|queue| queue.front().is_some_and(|it| rest.starts_with(&it.1)))
     {
-        let (_, frames) = its.pop_front().expect("the queue is not empty");
+        let (_, frames) = queue.pop_front().expect("the queue is not empty");
         rest = &rest[frames.len()..];
     }
-    let mut next = expected.iter().filter_map(|its| its.front());
+    let mut next = expected.iter().filter_map(|queue| queue.front());
     assert!(
         rest.is_empty() || next.clone().any(|(_, frames)| frames.starts_with(rest)),
         "a subscriber receives a message that is damaged, out of order or after a gap"

@@ -11,21 +11,22 @@ pub(super) fn check(history: &History, read: &Entry) -> bool {
     for (index, (key, list)) in read.values().enumerate() {
         for (other_key, other_list) in read.values().take(index) {
             // A transaction with an unknown outcome is only atomic within each shard.
-            let is_whole =
+            let is_atomic =
                 |it: &Entry| it.verdict != Verdict::Unknown || shard(key) == shard(other_key);
-            let is_joint = |number: &usize| {
-                history.entries[*number].keys.len() > 1 && is_whole(&history.entries[*number])
+            let is_multi_key = |number: &usize| {
+                history.entries[*number].keys.len() > 1 && is_atomic(&history.entries[*number])
             };
             let [a, b] = [list, other_list]
-                .map(|list| list.iter().copied().filter(is_joint).collect::<Vec<_>>());
+                .map(|list| list.iter().copied().filter(is_multi_key).collect::<Vec<_>>());
             let removals: Vec<&Entry> = history.removals(key, read).collect();
             // A partially applied transaction may also have cleared the expiry time of one key.
             let is_torn =
-                |it: &Entry| it.action == Action::Append && it.keys.len() > 1 && !is_whole(it);
+                |it: &Entry| it.action == Action::Append && it.keys.len() > 1 && !is_atomic(it);
             let expires_alone = removals.iter().any(|it| it.action == Action::AppendExpiring)
                 && history.entries.iter().any(is_torn);
-            let goes_alone = history.evicts || expires_alone || !removals.into_iter().all(is_whole);
-            let is_same = a == b || (goes_alone && (a.ends_with(&b) || b.ends_with(&a)));
+            let may_vanish_alone =
+                history.evicts || expires_alone || !removals.into_iter().all(is_atomic);
+            let is_same = a == b || (may_vanish_alone && (a.ends_with(&b) || b.ends_with(&a)));
             assert!(is_same, "a read sees a part of a transaction: {read:?}");
         }
     }

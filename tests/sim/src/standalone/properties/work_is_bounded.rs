@@ -56,13 +56,13 @@ pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
         ("iterations", core_count * iteration_count),
         ("batches", 3 * core_count),
     ];
-    for (((what, bound), before), after) in bounds.into_iter().zip(before).zip(costs(node)) {
+    for (((name, bound), before), after) in bounds.into_iter().zip(before).zip(costs(node)) {
         let cost = (after - before) / client_count as u64;
         node.report
-            .raise(&format!("most {what} of {kind}, in percent of the bound"), cost * 100 / bound);
+            .raise(&format!("most {name} of {kind}, in percent of the bound"), cost * 100 / bound);
         assert!(
             cost <= bound,
-            "a request costs too many {what}: {cost} for {kind} of {key_count} keys"
+            "a request costs too many {name}: {cost} for {kind} of {key_count} keys"
         );
     }
 }

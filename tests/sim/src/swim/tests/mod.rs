@@ -37,8 +37,8 @@ fn killed_node_is_dead_within_three_seconds() {
         let mut simulation = Simulation::cluster(Options::lan(seed), 3);
         simulation.run_for(SECOND * 5 + Duration::from_millis(seed * 37));
         simulation.kill(2);
-        let known = simulation.run_until(SECOND * 3, |it| all_see(it, 2, State::Dead));
-        worst = worst.max(known.unwrap_or_else(|| panic!("seed {seed}: undetected")));
+        let detected = simulation.run_until(SECOND * 3, |it| all_see(it, 2, State::Dead));
+        worst = worst.max(detected.unwrap_or_else(|| panic!("seed {seed}: undetected")));
     }
     assert!(worst > SECOND, "{worst:?} leaves no time to refute");
 }
@@ -58,8 +58,8 @@ fn links_keep_members_alive_without_datagrams() {
         let others = |it: &Simulation| {
             (0..count - 1).all(|node| it.sees(node, count - 1) == Some(State::Dead))
         };
-        let known = simulation.run_until(SECOND * 60, others);
-        assert!(known.is_some(), "seed {seed}: it is not found");
+        let detected = simulation.run_until(SECOND * 60, others);
+        assert!(detected.is_some(), "seed {seed}: it is not found");
     }
 }
 
@@ -290,8 +290,8 @@ fn leave_spreads_quickly_and_is_not_a_death() {
     simulation.input(7, Input::Leave);
     simulation.run_for(Duration::from_millis(50));
     simulation.kill(7);
-    let known = simulation.run_until(SECOND * 5, |it| all_see(it, 7, State::Left));
-    assert!(known.expect("all know") < SECOND);
+    let detected = simulation.run_until(SECOND * 5, |it| all_see(it, 7, State::Left));
+    assert!(detected.expect("all know") < SECOND);
     simulation.run_for(SECOND * 30);
     assert_eq!(deaths(&simulation.take_observations()), 0);
 }

@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use super::*;
 
 /// A cluster under fault injection, with the state needed to undo the faults.
-struct Trouble {
+struct FaultInjector {
     simulation: Simulation,
     rng: fastrand::Rng,
     seeds: Vec<SocketAddr>,
     is_paused: Vec<bool>,
 }
 
-impl Trouble {
+impl FaultInjector {
     fn new(seed: u64) -> Self {
         let mut rng = fastrand::Rng::with_seed(seed);
         let count = rng.usize(3..=9);
@@ -98,14 +98,14 @@ impl Trouble {
 /// Injects random faults for about two minutes. Afterwards the cluster must converge and send only
 /// its regular traffic.
 fn check_recovery_from_faults(seed: u64) {
-    let mut trouble = Trouble::new(seed);
+    let mut injector = FaultInjector::new(seed);
     for _ in 0..40 {
-        let time = Duration::from_millis(trouble.rng.u64(10..6_000));
-        trouble.simulation.run_for(time);
-        trouble.fault();
+        let time = Duration::from_millis(injector.rng.u64(10..6_000));
+        injector.simulation.run_for(time);
+        injector.fault();
     }
-    trouble.end();
-    let simulation = &mut trouble.simulation;
+    injector.end();
+    let simulation = &mut injector.simulation;
     let converged = simulation.run_until(SECOND * 120, Simulation::has_converged);
     assert!(converged.is_some(), "seed {seed}: no convergence after the faults stopped");
     simulation.run_for(SECOND * 20);

@@ -17,7 +17,7 @@ enum Token {
 }
 
 /// An array or object that is being read.
-struct Open {
+struct OpenTable {
     table: Table,
     /// The key of the next value in an object; `None` in an array.
     key: Option<LuaString>,
@@ -38,7 +38,7 @@ pub(super) fn decode(call: &Call<'_>, text: &[u8], settings: &Settings) -> Resul
         return Err(Error::runtime("JSON parser does not support UTF-16 or UTF-32"));
     }
     let mut decoder = Decoder { call, settings, text, position: 0, token_at: 0 };
-    let (mut open, mut token) = (Vec::<Open>::new(), decoder.token()?);
+    let (mut open, mut token) = (Vec::<OpenTable>::new(), decoder.token()?);
     loop {
         let mut value = match token {
             Token::Scalar(value) => value,
@@ -49,7 +49,7 @@ pub(super) fn decode(call: &Call<'_>, text: &[u8], settings: &Settings) -> Resul
                 if !matches!((mark, &token), (b'[', Token::Mark(b']')) | (b'{', Token::Mark(b'}')))
                 {
                     let key = if mark == b'{' { Some(decoder.key(&mut token)?) } else { None };
-                    open.push(Open { table, key, len: 0 });
+                    open.push(OpenTable { table, key, len: 0 });
                     continue;
                 }
                 Value::Table(table)
@@ -60,7 +60,7 @@ pub(super) fn decode(call: &Call<'_>, text: &[u8], settings: &Settings) -> Resul
         // table.
         loop {
             token = decoder.token()?;
-            let Some(Open { table, key, len }) = open.last_mut() else {
+            let Some(OpenTable { table, key, len }) = open.last_mut() else {
                 return if matches!(token, Token::End) {
                     Ok(value)
                 } else {
@@ -115,7 +115,7 @@ impl Decoder<'_> {
         Ok(key)
     }
 
-    fn expected(&self, what: &str, found: &Token) -> Error {
+    fn expected(&self, expectation: &str, found: &Token) -> Error {
         let found = match found {
             Token::Mark(b'{') => "T_OBJ_BEGIN",
             Token::Mark(b'}') => "T_OBJ_END",
@@ -131,7 +131,7 @@ impl Decoder<'_> {
             Token::Invalid(problem) => problem,
         };
         Error::runtime(format!(
-            "Expected {what} but found {found} at character {}",
+            "Expected {expectation} but found {found} at character {}",
             self.token_at + 1
         ))
     }
@@ -232,13 +232,13 @@ fn numeral_len(text: &[u8], radix: u32) -> usize {
     let digits_end = |start: usize, radix| {
         start + text.iter().skip(start).take_while(|it| char::from(**it).is_digit(radix)).count()
     };
-    let whole_end = digits_end(0, radix);
-    let end = if text.get(whole_end) == Some(&b'.') {
-        digits_end(whole_end + 1, radix)
+    let integer_end = digits_end(0, radix);
+    let end = if text.get(integer_end) == Some(&b'.') {
+        digits_end(integer_end + 1, radix)
     } else {
-        whole_end
+        integer_end
     };
-    if whole_end == 0 && end <= 1 {
+    if integer_end == 0 && end <= 1 {
         return 0;
     }
     if text.get(end).map(u8::to_ascii_lowercase) != Some(if radix == 16 { b'p' } else { b'e' }) {

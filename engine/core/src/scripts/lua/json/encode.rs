@@ -11,7 +11,7 @@ const LEVEL_BYTES: usize = 256;
 const KEY_BYTES: usize = 64;
 
 /// An array or object that is being written.
-struct Open {
+struct OpenTable {
     table: Table,
     /// The keys of an object; `None` for an array.
     keys: Option<Vec<Value>>,
@@ -23,16 +23,16 @@ struct Encoder<'a> {
     call: &'a Call<'a>,
     settings: &'a Settings,
     out: Vec<u8>,
-    open: Vec<Open>,
+    open: Vec<OpenTable>,
     /// The number of keys in `open`. A table that contains itself is counted once per level.
     key_count: usize,
 }
 
 pub(super) fn encode(call: &Call<'_>, value: &Value, settings: &Settings) -> Result<Value> {
     let mut encoder = Encoder { call, settings, out: Vec::new(), open: Vec::new(), key_count: 0 };
-    encoder.begin(value)?;
+    encoder.start_value(value)?;
     while let Some(value) = encoder.next_element()? {
-        encoder.begin(&value)?;
+        encoder.start_value(&value)?;
     }
     call.lua.create_string(encoder.out).map(Value::String)
 }
@@ -43,7 +43,7 @@ fn cannot_serialise(value: &Value, problem: &str) -> Error {
 
 impl Encoder<'_> {
     /// Writes a scalar, or opens a table.
-    fn begin(&mut self, value: &Value) -> Result<()> {
+    fn start_value(&mut self, value: &Value) -> Result<()> {
         self.call.context.check_buffer(self.out.len())?;
         match (value, number_of(value)) {
             (_, Some(number)) => self.number(number)?,
@@ -91,16 +91,16 @@ impl Encoder<'_> {
         };
         self.call.context.check_buffer(self.open.len() * LEVEL_BYTES)?;
         self.out.push(if keys.is_some() { b'{' } else { b'[' });
-        self.open.push(Open { table: table.clone(), keys, len, written_count: 0 });
+        self.open.push(OpenTable { table: table.clone(), keys, len, written_count: 0 });
         Ok(())
     }
 
     /// Closes the finished tables, writes the separator and key of the next element, and returns
     /// its value. Returns `None` at the end.
     fn next_element(&mut self) -> Result<Option<Value>> {
-        while let Some(done) = self.open.pop_if(|open| open.written_count == open.len) {
-            self.out.push(if done.keys.is_some() { b'}' } else { b']' });
-            self.key_count -= done.keys.map_or(0, |keys| keys.len());
+        while let Some(finished) = self.open.pop_if(|open| open.written_count == open.len) {
+            self.out.push(if finished.keys.is_some() { b'}' } else { b']' });
+            self.key_count -= finished.keys.map_or(0, |keys| keys.len());
         }
         let Some(open) = self.open.last_mut() else { return Ok(None) };
         self.out.extend((open.written_count > 0).then_some(b','));

@@ -99,8 +99,8 @@ pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
             results.map(mlua::MultiValue::from_vec)
         })?;
     }
-    let own = natives.clone();
-    natives.add(lua, &library, "new", move |call| self::library(call.lua, &own))?;
+    let captured = natives.clone();
+    natives.add(lua, &library, "new", move |call| self::library(call.lua, &captured))?;
     Ok(library)
 }
 

@@ -29,10 +29,10 @@ use self::source::Source;
 use super::admin::node_flag;
 use super::doctor::allowed_memory_bytes;
 use super::target::{Refused, TOO_LARGE, Target};
-use super::{flag, random, required, say};
+use super::{flag, print_line, random, required};
 
 /// Maximum number of bytes printed of a skipped key.
-const SHOWN_KEY_BYTES_MAX: usize = 1 << 10;
+const PRINTED_KEY_BYTES_MAX: usize = 1 << 10;
 /// The maximum value size of Redis, in bytes.
 const VALUE_BYTES_MAX: usize = 512 << 20;
 
@@ -53,7 +53,7 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
         (Path::new(required(matches, "file")), matches.get_one("database").copied());
     match import(path, required(matches, "node"), database) {
         Ok(report) => {
-            say(&report.summary());
+            print_line(&report.summary());
             if report.skipped.is_empty() || matches.get_flag("partial") {
                 return ExitCode::SUCCESS;
             }
@@ -143,7 +143,7 @@ fn replay(
     }
     for part in source.parts() {
         replay.begin_file();
-        part.for_each_command(|words| replay.apply(words).map_err(too_large))?;
+        part.for_each_command(|arguments| replay.apply(arguments).map_err(too_large))?;
     }
     Ok(replay.finish())
 }
@@ -219,10 +219,10 @@ impl Import {
             self.skip("function library", &format!("function library {name:?}"));
         }
         for (name, count) in recovered.opaque_commands() {
-            let what = format!(
+            let description = format!(
                 "{count} {name:?} commands, which may also have changed keys that they do not name"
             );
-            self.skip("unsupported command", &what);
+            self.skip("unsupported command", &description);
         }
         if source.is_truncated {
             self.skip(
@@ -233,14 +233,14 @@ impl Import {
     }
 
     fn skip_key(&mut self, key: &[u8], category: &str, reason: &str) {
-        let shown = key[..key.len().min(SHOWN_KEY_BYTES_MAX)].escape_ascii();
-        let ellipsis = if key.len() > SHOWN_KEY_BYTES_MAX { "..." } else { "" };
-        self.skip(category, &format!("key \"{shown}\"{ellipsis}: {reason}"));
+        let escaped = key[..key.len().min(PRINTED_KEY_BYTES_MAX)].escape_ascii();
+        let ellipsis = if key.len() > PRINTED_KEY_BYTES_MAX { "..." } else { "" };
+        self.skip(category, &format!("key \"{escaped}\"{ellipsis}: {reason}"));
     }
 
-    fn skip(&mut self, category: &str, what: &str) {
+    fn skip(&mut self, category: &str, description: &str) {
         *self.report.skipped.entry(category.to_owned()).or_default() += 1;
         // The exit status reports the loss even if standard error is closed.
-        let _ = writeln!(self.log, "skipped {what}");
+        let _ = writeln!(self.log, "skipped {description}");
     }
 }

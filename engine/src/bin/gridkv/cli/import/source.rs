@@ -33,7 +33,7 @@ pub(super) struct Part {
     pub(super) command_count: usize,
 }
 
-fn failed(path: &Path, problem: impl std::fmt::Display) -> String {
+fn file_error(path: &Path, problem: impl std::fmt::Display) -> String {
     format!("{}: {problem}", path.display())
 }
 
@@ -48,7 +48,7 @@ impl Source {
         let paths = resolve(path)?;
         let parts = paths.into_iter().map(Part::open).collect::<Result<Vec<_>, _>>()?;
         if matches!(&parts[..], [only] if only.len == 0 && only.path == path) {
-            return Err(failed(path, "the file is empty"));
+            return Err(file_error(path, "the file is empty"));
         }
         let mut source = Self {
             parts: Vec::new(),
@@ -58,9 +58,12 @@ impl Source {
         };
         for mut part in parts {
             if let Some(previous) = source.parts.last().filter(|_| source.is_truncated) {
-                return Err(failed(&previous.path, "truncated, but not the last file of the log"));
+                return Err(file_error(
+                    &previous.path,
+                    "truncated, but not the last file of the log",
+                ));
             }
-            source.validate(&mut part).map_err(|error| failed(&part.path, error))?;
+            source.validate(&mut part).map_err(|error| file_error(&part.path, error))?;
             source.parts.push(part);
         }
         Ok(source)
@@ -84,8 +87,8 @@ impl Source {
         }
         let (mut command_count, mut is_in_transaction) = (0, false);
         for (index, command) in Commands::new(input).enumerate() {
-            let words = match command {
-                Ok(words) => words,
+            let arguments = match command {
+                Ok(arguments) => arguments,
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => {
                     self.is_truncated = true;
                     break;
@@ -94,12 +97,12 @@ impl Source {
                     return Err(io::Error::other(format!("command {}: {error}", index + 1)));
                 }
             };
-            is_in_transaction |= words[0].eq_ignore_ascii_case(b"MULTI");
-            is_in_transaction &= !words[0].eq_ignore_ascii_case(b"EXEC");
+            is_in_transaction |= arguments[0].eq_ignore_ascii_case(b"MULTI");
+            is_in_transaction &= !arguments[0].eq_ignore_ascii_case(b"EXEC");
             if !is_in_transaction {
                 command_count = index + 1;
             }
-            self.touched.add(words);
+            self.touched.add(arguments);
         }
         self.is_truncated |= is_in_transaction;
         (part.dump_len, part.command_count) = (dump_len, command_count);
@@ -116,7 +119,7 @@ impl Source {
         mut visit: impl FnMut(Entry) -> Result<(), String>,
     ) -> Result<(), String> {
         let Some(part) = self.parts.first().filter(|part| part.dump_len > 0) else { return Ok(()) };
-        let unreadable = |error| failed(&part.path, error);
+        let unreadable = |error| file_error(&part.path, error);
         let mut entries = part.reader(0).and_then(Entries::new).map_err(unreadable)?;
         entries.try_for_each(|entry| visit(entry.map_err(unreadable)?))
     }
@@ -124,7 +127,7 @@ impl Source {
 
 impl Part {
     fn open(path: PathBuf) -> Result<Self, String> {
-        let (file, len) = open_regular(&path).map_err(|error| failed(&path, error))?;
+        let (file, len) = open_regular(&path).map_err(|error| file_error(&path, error))?;
         Ok(Self { path, file, len, dump_len: 0, command_count: 0 })
     }
 
@@ -138,9 +141,11 @@ impl Part {
         &self,
         mut visit: impl FnMut(Vec<Vec<u8>>) -> Result<(), String>,
     ) -> Result<(), String> {
-        let unreadable = |error| failed(&self.path, error);
+        let unreadable = |error| file_error(&self.path, error);
         let commands = Commands::new(self.reader(self.dump_len).map_err(unreadable)?);
-        commands.take(self.command_count).try_for_each(|words| visit(words.map_err(unreadable)?))
+        commands
+            .take(self.command_count)
+            .try_for_each(|arguments| visit(arguments.map_err(unreadable)?))
     }
 }
 
@@ -159,19 +164,21 @@ fn open_regular(path: &Path) -> io::Result<(File, u64)> {
 fn resolve(path: &Path) -> Result<Vec<PathBuf>, String> {
     let name = path.as_os_str().as_bytes();
     if path.is_dir() {
-        return match &manifests_in(path).map_err(|error| failed(path, error))?[..] {
-            [manifest] => listed_in(manifest),
-            [] => Err(failed(path, "no *.manifest file; specify an appendonlydir or a dump file")),
-            _ => Err(failed(path, "more than one *.manifest file; specify the one to import")),
+        return match &find_manifests(path).map_err(|error| file_error(path, error))?[..] {
+            [manifest] => read_manifest(manifest),
+            [] => {
+                Err(file_error(path, "no *.manifest file; specify an appendonlydir or a dump file"))
+            }
+            _ => Err(file_error(path, "more than one *.manifest file; specify the one to import")),
         };
     }
     if name.ends_with(b".manifest") {
-        return listed_in(path);
+        return read_manifest(path);
     }
     let is_base = name.ends_with(b".base.rdb") || name.ends_with(b".base.aof");
-    let has_manifest = || manifests_in(&path.with_file_name(".")).is_ok_and(|it| !it.is_empty());
+    let has_manifest = || find_manifests(&path.with_file_name(".")).is_ok_and(|it| !it.is_empty());
     if name.ends_with(b".incr.aof") || is_base && has_manifest() {
-        return Err(failed(
+        return Err(file_error(
             path,
             "only a part of an append-only log; specify its directory or manifest",
         ));
@@ -179,7 +186,7 @@ fn resolve(path: &Path) -> Result<Vec<PathBuf>, String> {
     Ok(vec![path.to_owned()])
 }
 
-fn manifests_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
+fn find_manifests(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut manifests = Vec::new();
     for entry in std::fs::read_dir(directory)? {
         let name = entry?.file_name();
@@ -191,11 +198,11 @@ fn manifests_in(directory: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(manifests)
 }
 
-fn listed_in(path: &Path) -> Result<Vec<PathBuf>, String> {
+fn read_manifest(path: &Path) -> Result<Vec<PathBuf>, String> {
     let mut text = Vec::new();
     let read =
         |(file, _): (File, _)| file.take(manifest::BYTES_MAX as u64 + 1).read_to_end(&mut text);
-    open_regular(path).and_then(read).map_err(|error| failed(path, error))?;
-    let names = manifest::parse(&text).map_err(|problem| failed(path, problem))?;
+    open_regular(path).and_then(read).map_err(|error| file_error(path, error))?;
+    let names = manifest::parse(&text).map_err(|problem| file_error(path, problem))?;
     Ok(names.iter().map(|name| path.with_file_name(OsStr::from_bytes(name))).collect())
 }

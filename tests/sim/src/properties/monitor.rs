@@ -13,12 +13,12 @@ use super::tap::Tap;
 use crate::clients::token_of_key;
 use crate::event::Event;
 use crate::history::Operation;
-use crate::process::Held;
+use crate::process::Usage;
 use crate::world::{World, node_of};
 
 /// The observations so far.
 #[derive(Default)]
-pub(crate) struct Watch {
+pub(crate) struct Monitor {
     pub(super) topologies: BTreeMap<u64, Topology>,
     pub(super) placements: BTreeMap<u64, Placement>,
     /// All flush requests, in chronological order.
@@ -30,7 +30,7 @@ pub(crate) struct Watch {
     pub(crate) voted: BTreeSet<(u64, usize)>,
     pub(super) tap: Tap,
     /// The peak numbers of items held by any process.
-    pub(super) most: Held,
+    pub(super) peak: Usage,
 }
 
 /// The installation of a topology on a node.
@@ -46,23 +46,23 @@ pub(super) struct Flush {
     /// The node that received the request. Nodes that are not yet members may use identical
     /// versions.
     node: usize,
-    asked: Version,
-    pub(super) begun: Instant,
+    version: Version,
+    pub(super) started_at: Instant,
     /// Time and content of the reply. `None` if the reply is pending or the node has died.
-    ended: Option<(Instant, Result<Epoch, Failure>)>,
+    reply: Option<(Instant, Result<Epoch, Failure>)>,
 }
 
 impl Flush {
     /// Returns the reply time and the epoch if the flush succeeded.
     pub(super) fn done(&self) -> Option<(Instant, Epoch)> {
-        self.ended.and_then(|(at, result)| Some((at, result.ok()?)))
+        self.reply.and_then(|(at, result)| Some((at, result.ok()?)))
     }
 
     /// Returns `true` if this request may have caused the flush by `node` in the topology of this
     /// epoch.
-    pub(super) fn may_have_led_to(&self, node: NodeId, epoch: u64) -> bool {
-        self.asked.node == node
-            && match self.ended {
+    pub(super) fn may_have_caused(&self, node: NodeId, epoch: u64) -> bool {
+        self.version.node == node
+            && match self.reply {
                 Some((_, Ok(done))) => done.0 >= epoch,
                 Some((_, Err(Failure::Refused(_)))) => false,
                 Some((_, Err(Failure::Unknown(_)))) | None => true,
@@ -71,28 +71,28 @@ impl Flush {
 }
 
 /// A topology that carried out a flush.
-pub(super) struct Removal {
+pub(super) struct AppliedFlush {
     pub(super) epoch: u64,
     /// The earliest time at which it may have taken effect.
-    pub(super) begun: Instant,
+    pub(super) started_at: Instant,
     /// Time of the reply to the corresponding request. `None` if there was no reply, in which case
     /// some keys may be unaffected.
     pub(super) replied: Option<Instant>,
     /// Time by which all running nodes had applied the flush.
-    pub(super) known: Option<Instant>,
+    pub(super) installed_at: Option<Instant>,
 }
 
-impl Watch {
-    pub(crate) fn note_held(&mut self, held: &Held) {
-        let most = &mut self.most;
-        most.ops = most.ops.max(held.ops);
-        most.promises = most.promises.max(held.promises);
-        most.parked = most.parked.max(held.parked);
-        most.answers = most.answers.max(held.answers);
+impl Monitor {
+    pub(crate) fn record_peak(&mut self, usage: &Usage) {
+        let peak = &mut self.peak;
+        peak.ops = peak.ops.max(usage.ops);
+        peak.promises = peak.promises.max(usage.promises);
+        peak.parked = peak.parked.max(usage.parked);
+        peak.held_replies = peak.held_replies.max(usage.held_replies);
     }
 }
 
-impl Watch {
+impl Monitor {
     /// Returns the time at which a node first had this epoch or a later one.
     pub(super) fn installed(&self, node: usize, epoch: u64) -> Option<Instant> {
         self.install(node, epoch).map(|it| it.at)
@@ -106,60 +106,61 @@ impl Watch {
 impl World {
     /// Returns the time by which all running nodes knew of an epoch, or `None` if one still does
     /// not.
-    pub(super) fn known_to_all(&self, epoch: u64) -> Option<Instant> {
-        let mut known = self.running().map(|(node, _)| self.watch.installed(node, epoch));
-        known.try_fold(Instant::ZERO, |all, it| Some(all.max(it?)))
+    pub(super) fn installed_everywhere_at(&self, epoch: u64) -> Option<Instant> {
+        let mut installed_at = self.running().map(|(node, _)| self.monitor.installed(node, epoch));
+        installed_at.try_fold(Instant::ZERO, |all, it| Some(all.max(it?)))
     }
 
     /// Returns `true` if a key's old value may have survived the flush of `epoch`, which was
-    /// requested at `begun`. This happens if a majority of the key's replicas were unreachable and
+    /// requested at `started_at`. This happens if a majority of the key's replicas were unreachable and
     /// served a linearizable operation on it after clocks may have passed the cut. It is the only
     /// exception that `consistency.md` allows.
-    pub(super) fn may_outlive_flush(&self, key: usize, epoch: u64, begun: Instant) -> bool {
+    pub(super) fn may_outlive_flush(&self, key: usize, epoch: u64, started_at: Instant) -> bool {
         // If members are unreachable, the cut is set ahead by the maximum drift. Two clocks differ
         // by up to two thirds of that drift.
-        let passed = begun + self.options.drift_max / 3;
-        let replicas = self.watch.placements[&epoch].set(token_of_key(key)).present();
+        let cut_passed_at = started_at + self.options.drift_max / 3;
+        let replicas = self.monitor.placements[&epoch].set(token_of_key(key)).present();
         let served_until = |replica: &NodeId| {
-            let node = node_of(self.watch.topologies[&epoch].by_node(*replica)?.id());
-            Some(self.watch.install(node, epoch)?.served_at + self.options.mail.delay_max)
+            let node = node_of(self.monitor.topologies[&epoch].by_node(*replica)?.id());
+            Some(self.monitor.install(node, epoch)?.served_at + self.options.mail.delay_max)
         };
         let is_served = |it: &Operation| {
-            let silent = replicas.iter().filter_map(served_until);
-            let silent = silent.filter(|until| *until >= passed.max(it.invoked));
-            it.completed.is_none_or(|at| at >= passed) && silent.count() * 2 > replicas.len()
+            let uninformed = replicas.iter().filter_map(served_until);
+            let uninformed = uninformed.filter(|until| *until >= cut_passed_at.max(it.invoked));
+            it.completed.is_none_or(|at| at >= cut_passed_at)
+                && uninformed.count() * 2 > replicas.len()
         };
-        let operations = self.ledger.operations.iter();
+        let operations = self.history.operations.iter();
         operations.filter(|it| it.key == key && it.level == Level::Linearizable).any(is_served)
     }
 
     /// Returns the flushes that took effect, in order. A node removes nothing until it has
     /// installed the flush's topology, and its cores learn of that topology slightly later.
-    pub(super) fn removals(&self) -> Vec<Removal> {
+    pub(super) fn removals(&self) -> Vec<AppliedFlush> {
         let mut removals = Vec::new();
-        let mut before = Version::ZERO;
-        for (epoch, topology) in &self.watch.topologies {
+        let mut last_cleared = Version::ZERO;
+        for (epoch, topology) in &self.monitor.topologies {
             let cleared = topology.cleared();
-            if cleared <= before {
+            if cleared <= last_cleared {
                 continue;
             }
-            before = cleared;
-            let flushes = &self.watch.flushes;
+            last_cleared = cleared;
+            let flushes = &self.monitor.flushes;
             let done = flushes.iter().filter(|it| it.done().is_some_and(|(_, of)| of.0 == *epoch));
-            let may_be = flushes.iter().filter(|it| it.may_have_led_to(cleared.node, *epoch));
+            let candidates = flushes.iter().filter(|it| it.may_have_caused(cleared.node, *epoch));
             // A single flush serves all requests that preceded it.
-            let begun = done.clone().map(|it| it.begun).max();
-            let begun = begun.or_else(|| may_be.map(|it| it.begun).min());
+            let started_at = done.clone().map(|it| it.started_at).max();
+            let started_at = started_at.or_else(|| candidates.map(|it| it.started_at).min());
             // A request may be executed again after its reply if its node did not know that it had
             // completed.
-            let by_it = flushes.iter().filter(|it| it.asked.node == cleared.node);
-            let begun = begun.or_else(|| by_it.map(|it| it.begun).min());
-            let moment = self.options.mail.delay_max + Duration::from_millis(1);
-            removals.push(Removal {
+            let from_node = flushes.iter().filter(|it| it.version.node == cleared.node);
+            let started_at = started_at.or_else(|| from_node.map(|it| it.started_at).min());
+            let propagation_delay = self.options.mail.delay_max + Duration::from_millis(1);
+            removals.push(AppliedFlush {
                 epoch: *epoch,
-                begun: begun.expect("the operation was requested"),
+                started_at: started_at.expect("the operation was requested"),
                 replied: done.filter_map(|it| Some(it.done()?.0)).min(),
-                known: self.known_to_all(*epoch).map(|at| at + moment),
+                installed_at: self.installed_everywhere_at(*epoch).map(|at| at + propagation_delay),
             });
         }
         removals
@@ -167,53 +168,56 @@ impl World {
 
     /// Records that a node has installed a topology.
     pub(crate) fn on_installed(&mut self, node: usize, topology: &Topology) {
-        self.trace.note(self.now, [13, node as u64, topology.epoch]);
-        self.trace.say(self.now, || format!("n{node} installs {topology:?}"));
+        self.trace.record(self.now, [13, node as u64, topology.epoch]);
+        self.trace.log(self.now, || format!("n{node} installs {topology:?}"));
         self.report.count("topologies installed");
-        super::rejected_flush_has_no_effect::rejected_flush_has_no_effect(&self.watch, topology);
-        if !self.watch.topologies.contains_key(&topology.epoch) {
+        super::rejected_flush_has_no_effect::rejected_flush_has_no_effect(&self.monitor, topology);
+        if !self.monitor.topologies.contains_key(&topology.epoch) {
             super::tombstones_outlast_late_writes::tombstones_outlast_late_writes(
-                &self.watch,
+                &self.monitor,
                 topology,
             );
             if self.options.is_within_tolerance {
                 super::removals_preserve_a_majority::removals_preserve_a_majority(
-                    &self.watch,
+                    &self.monitor,
                     topology,
                 );
             }
             super::migrations_keep_zones_distinct::migrations_keep_zones_distinct(
-                &self.watch,
+                &self.monitor,
                 topology,
             );
-            super::new_voters_are_consulted::new_voters_are_consulted(&self.watch, topology);
+            super::new_voters_are_consulted::new_voters_are_consulted(&self.monitor, topology);
         }
-        super::each_epoch_has_one_topology::each_epoch_has_one_topology(&mut self.watch, topology);
-        let installs = self.watch.installs.entry(node).or_default();
+        super::each_epoch_has_one_topology::each_epoch_has_one_topology(
+            &mut self.monitor,
+            topology,
+        );
+        let installs = self.monitor.installs.entry(node).or_default();
         if installs.last().is_none_or(|last| last.epoch < topology.epoch) {
             let served_at = self.nodes[node].served_at;
             installs.push(Install { epoch: topology.epoch, at: self.now, served_at });
         }
-        let placements = &mut self.watch.placements;
+        let placements = &mut self.monitor.placements;
         placements.entry(topology.epoch).or_insert_with(|| Placement::new(topology));
         self.report.count("checked: topologies");
     }
 
     /// Treats a topology that the nodes have on disk from the start as already decided.
     pub(crate) fn assume_committed(&mut self, topology: Topology) {
-        self.watch.topologies.insert(topology.epoch, topology);
+        self.monitor.topologies.insert(topology.epoch, topology);
     }
 
     /// Records that a node has requested a flush.
-    pub(crate) fn on_flushing(&mut self, node: usize, asked: Version) {
-        self.watch.flushes.push(Flush { node, asked, begun: self.now, ended: None });
+    pub(crate) fn on_flushing(&mut self, node: usize, version: Version) {
+        self.monitor.flushes.push(Flush { node, version, started_at: self.now, reply: None });
     }
 
     /// Records the result of a flush request.
     pub(crate) fn on_flushed(
         &mut self,
         node: usize,
-        asked: Version,
+        version: Version,
         result: Result<Epoch, Failure>,
     ) {
         self.report.count(match result {
@@ -221,9 +225,11 @@ impl World {
             Err(Failure::Unknown(_)) => "flushes of unknown outcome",
             Err(Failure::Refused(_)) => "flushes refused",
         });
-        let is_it = |it: &&mut Flush| (it.node, it.asked) == (node, asked) && it.ended.is_none();
-        let flush = self.watch.flushes.iter_mut().rfind(is_it).expect("the flush was requested");
-        flush.ended = Some((self.now, result));
+        let is_match =
+            |it: &&mut Flush| (it.node, it.version) == (node, version) && it.reply.is_none();
+        let flush =
+            self.monitor.flushes.iter_mut().rfind(is_match).expect("the flush was requested");
+        flush.reply = Some((self.now, result));
         for node in 0..self.options.node_count {
             if self.network.deaf[node] > 0 {
                 self.after(Duration::from_millis(1), Event::WriteLate(node));

@@ -7,7 +7,7 @@ use gridkv_cluster::Instant;
 use gridkv_storage::disk::Faults as DiskFaults;
 
 use super::event::Event;
-use super::options::{Every, Faults, Options};
+use super::options::{Faults, MeanInterval, Options};
 use super::process::Port;
 use super::roll_back::Copy;
 use super::stream::stream;
@@ -15,7 +15,7 @@ use super::world::World;
 
 /// Time after which a node with a failed WAL is restarted even if that exceeds the tolerated data
 /// loss.
-const DOOMED_MAX: Duration = Duration::from_secs(45);
+const FAILED_WAL_TIMEOUT: Duration = Duration::from_secs(45);
 
 // A kind of fault. `Faults` describes each of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,7 +66,7 @@ impl Fault {
         Self::Backup,
     ];
 
-    const fn every(self, faults: &Faults) -> Every {
+    const fn interval(self, faults: &Faults) -> MeanInterval {
         match self {
             Self::Crash => faults.crash,
             Self::Erase => faults.erase,
@@ -105,7 +105,7 @@ pub(super) enum Heal {
     Clock(usize),
     Disk(usize),
     /// A node whose WAL has failed is restarted.
-    Doomed(usize, u64),
+    FailedWal(usize, u64),
     /// A node is rolled back to an older copy of its disks.
     RollBack(Copy),
     /// A partitioned peer has missed writes, and the node now loses its store.
@@ -117,36 +117,36 @@ pub(super) enum Heal {
 }
 
 /// The state of fault injection.
-pub(super) struct Trouble {
+pub(super) struct FaultInjector {
     pub(super) rng: Rng,
     /// One random stream per kind of fault, so that changing one does not affect the others.
     rngs: Vec<Rng>,
     /// The random stream for membership state writes.
-    keeps: Rng,
+    persist_rng: Rng,
     is_on: bool,
     /// No new fault starts before this time.
-    rests_until: Instant,
+    suspended_until: Instant,
     /// The node whose machine loses power after its next reply.
-    pub(super) fails_after_answer: Option<usize>,
+    pub(super) fails_after_reply: Option<usize>,
 }
 
-impl Trouble {
+impl FaultInjector {
     pub(super) fn new(options: &Options) -> Self {
         let rng = |fault: &Fault| stream(options.seed, &format!("trouble: {fault:?}"));
         let rngs = Fault::ALL.iter().map(rng).collect();
         Self {
             rng: stream(options.seed, "trouble"),
             rngs,
-            keeps: stream(options.seed, "trouble: keeps"),
+            persist_rng: stream(options.seed, "trouble: keeps"),
             is_on: false,
-            rests_until: Instant::ZERO,
-            fails_after_answer: None,
+            suspended_until: Instant::ZERO,
+            fails_after_reply: None,
         }
     }
 
     /// Randomly decides whether a membership state write fails.
-    pub(super) fn fails_to_keep(&mut self, percent: u8) -> bool {
-        self.is_on && self.keeps.u8(..100) < percent
+    pub(super) fn persist_fails(&mut self, percent: u8) -> bool {
+        self.is_on && self.persist_rng.u8(..100) < percent
     }
 
     pub(super) const fn is_on(&self) -> bool {
@@ -154,19 +154,19 @@ impl Trouble {
     }
 
     /// Suspends new faults until `at`.
-    pub(super) const fn rest_until(&mut self, at: Instant) {
-        self.rests_until = at;
+    pub(super) const fn suspend_until(&mut self, at: Instant) {
+        self.suspended_until = at;
     }
 
     /// Returns `true` if no new fault may start.
-    pub(super) fn rests(&self, now: Instant) -> bool {
-        !self.is_on || now < self.rests_until
+    pub(super) fn is_suspended(&self, now: Instant) -> bool {
+        !self.is_on || now < self.suspended_until
     }
 
     /// Permanently stops fault injection.
     pub(super) fn end(&mut self) {
         self.is_on = false;
-        self.fails_after_answer = None;
+        self.fails_after_reply = None;
     }
 
     pub(super) fn up_to(&mut self, max_ms: u64) -> Duration {
@@ -179,7 +179,7 @@ impl Trouble {
 impl World {
     /// Starts fault injection.
     pub(super) fn start_faults(&mut self) {
-        self.trouble.is_on = true;
+        self.injector.is_on = true;
         self.network.set_calm(false);
         for fault in Fault::ALL {
             self.schedule(fault);
@@ -187,63 +187,63 @@ impl World {
     }
 
     fn schedule(&mut self, fault: Fault) {
-        if let Some(every) = fault.every(&self.options.faults) {
-            let rng = &mut self.trouble.rngs[fault as usize];
-            let delay = every * rng.u32(0..2_000) / 1_000;
+        if let Some(interval) = fault.interval(&self.options.faults) {
+            let rng = &mut self.injector.rngs[fault as usize];
+            let delay = interval * rng.u32(0..2_000) / 1_000;
             self.after(delay, Event::Fault(fault));
         }
     }
 
     pub(super) fn on_fault(&mut self, fault: Fault) {
-        if !self.trouble.is_on {
+        if !self.injector.is_on {
             return;
         }
         self.schedule(fault);
-        if self.trouble.rests(self.now) {
+        if self.injector.is_suspended(self.now) {
             return;
         }
-        std::mem::swap(&mut self.trouble.rng, &mut self.trouble.rngs[fault as usize]);
-        let has_happened = self.do_fault(fault);
-        std::mem::swap(&mut self.trouble.rng, &mut self.trouble.rngs[fault as usize]);
-        if has_happened {
-            let what = format!("faults: {fault:?}");
-            self.report.count(&what);
+        std::mem::swap(&mut self.injector.rng, &mut self.injector.rngs[fault as usize]);
+        let is_injected = self.inject(fault);
+        std::mem::swap(&mut self.injector.rng, &mut self.injector.rngs[fault as usize]);
+        if is_injected {
+            let counter = format!("faults: {fault:?}");
+            self.report.count(&counter);
         }
     }
 
     /// Starts a fault. Returns `false` if the fault is not currently possible.
-    fn do_fault(&mut self, fault: Fault) -> bool {
-        let node = self.trouble.rng.usize(..self.options.node_count);
+    fn inject(&mut self, fault: Fault) -> bool {
+        let node = self.injector.rng.usize(..self.options.node_count);
         let is_up = self.nodes[node].process.is_some();
-        self.trace.note(self.now, [12, node as u64, fault as u64]);
-        self.trace.say(self.now, || format!("{fault:?} of n{node}"));
+        self.trace.record(self.now, [12, node as u64, fault as u64]);
+        self.trace.log(self.now, || format!("{fault:?} of n{node}"));
         match fault {
             Fault::Crash if is_up && self.may_stop(node) => self.crash(node, false),
-            Fault::Erase if is_up && self.may_lose(node) => self.crash(node, true),
+            Fault::Erase if is_up && self.may_lose_data(node) => self.crash(node, true),
             Fault::Bounce if is_up => {
                 let node = self.choose_node_to_bounce(node);
-                if self.nodes[node].is_doomed || !self.may_stop(node) {
+                if self.nodes[node].has_failed_wal || !self.may_stop(node) {
                     return false;
                 }
                 self.stop(node, false);
-                self.start_later(node, 60);
+                self.schedule_start(node, 60);
             }
             Fault::Pause if is_up && !self.nodes[node].is_paused => {
-                let time = self.trouble.up_to(40_000);
+                let time = self.injector.up_to(40_000);
                 self.nodes[node].is_paused = true;
                 self.after(time, Event::Resume(node));
             }
             Fault::Partition if self.options.node_count > 1 => self.partition(),
             Fault::Reset if self.options.node_count > 1 => self.reset(node),
-            Fault::HalfOpen if self.options.node_count > 1 => return self.open_half(node),
+            Fault::HalfOpen if self.options.node_count > 1 => return self.make_half_open(node),
             Fault::Stall => {
-                self.network.stalls[node] = self.trouble.up_to(3_000);
-                let time = self.trouble.up_to(8_000);
+                self.network.stalls[node] = self.injector.up_to(3_000);
+                let time = self.injector.up_to(8_000);
                 self.after(time, Event::Heal(Heal::Stall(node)));
             }
             Fault::Deaf => {
                 self.network.deaf[node] += 1;
-                let time = self.trouble.up_to(3_000);
+                let time = self.injector.up_to(3_000);
                 self.after(time, Event::Heal(Heal::Deaf(node)));
             }
             Fault::Jump => self.jump(node),
@@ -251,7 +251,7 @@ impl World {
             Fault::Disk if is_up && self.may_stop(node) => self.fail_disk(node, fault),
             Fault::SlowDisk if is_up => self.fail_disk(node, fault),
             Fault::Flush if is_up && !self.nodes[node].is_paused => {
-                self.leave_one_uninformed(node);
+                self.delay_flush_on_peer(node);
                 let now = self.node_now(node);
                 let process = self.nodes[node].process.as_mut().expect("the node is running");
                 process.flush(now);
@@ -260,11 +260,11 @@ impl World {
             Fault::Change => return self.change_members(node),
             Fault::RollBack => return self.copy_disks(node),
             Fault::Outage => return self.stop_all(),
-            Fault::PowerCut if is_up => self.trouble.fails_after_answer = Some(node),
-            Fault::Missed if is_up && self.options.node_count > 1 && self.may_lose(node) => {
+            Fault::PowerCut if is_up => self.injector.fails_after_reply = Some(node),
+            Fault::Missed if is_up && self.options.node_count > 1 && self.may_lose_data(node) => {
                 self.cut_off_before_loss(node);
             }
-            Fault::Backup => return self.begin_backup(),
+            Fault::Backup => return self.start_backup(),
             _ => return false,
         }
         true
@@ -272,11 +272,11 @@ impl World {
 
     /// Half of the time, prevents another node from learning of a flush until after it has
     /// completed. That node keeps accepting writes in the meantime.
-    fn leave_one_uninformed(&mut self, node: usize) {
-        let other = self.trouble.rng.usize(..self.options.node_count);
-        if other != node && self.trouble.rng.bool() {
+    fn delay_flush_on_peer(&mut self, node: usize) {
+        let other = self.injector.rng.usize(..self.options.node_count);
+        if other != node && self.injector.rng.bool() {
             self.network.deaf[other] += 1;
-            let time = Duration::from_millis(300) + self.trouble.up_to(2_000);
+            let time = Duration::from_millis(300) + self.injector.up_to(2_000);
             self.after(time, Event::Heal(Heal::Deaf(other)));
             self.report.count("flushes that one node hears of late");
         }
@@ -285,12 +285,12 @@ impl World {
     fn crash(&mut self, node: usize, is_erased: bool) {
         // After a WAL failure, restart the machine so that only data that really reached the disk
         // is read.
-        let with_machine = self.trouble.rng.bool() || self.nodes[node].is_doomed;
+        let with_machine = self.injector.rng.bool() || self.nodes[node].has_failed_wal;
         self.stop(node, with_machine);
-        if is_erased && !self.loses_only_records(node) {
+        if is_erased && !self.corrupt_instead_of_erase(node) {
             self.erase(node);
         }
-        self.start_later(node, 15_000);
+        self.schedule_start(node, 15_000);
     }
 
     /// Kills all nodes and schedules their restart. Returns `false`, and does nothing, if any node
@@ -299,18 +299,18 @@ impl World {
         let may_stop = (0..self.nodes.len()).all(|node| !self.is_volatile(node));
         let running: Vec<usize> = self.running().map(|(node, _)| node).collect();
         for node in running.iter().filter(|_| may_stop) {
-            let with_machine = self.trouble.rng.bool() || self.nodes[*node].is_doomed;
+            let with_machine = self.injector.rng.bool() || self.nodes[*node].has_failed_wal;
             self.stop(*node, with_machine);
-            self.start_later(*node, 500);
+            self.schedule_start(*node, 500);
         }
         may_stop
     }
 
     /// Returns a random duration for a membership state write.
-    pub(super) fn draw_keep_time(&mut self) -> Duration {
-        let rng = &mut self.trouble.keeps;
+    pub(super) fn draw_persist_time(&mut self) -> Duration {
+        let rng = &mut self.injector.persist_rng;
         let quick = Duration::from_micros(rng.u64(50..3_000));
-        if !self.trouble.is_on || rng.u8(..100) >= self.options.keep_slow_percent {
+        if !self.injector.is_on || rng.u8(..100) >= self.options.persist_slow_percent {
             return quick;
         }
         self.report.count("keeps that take long");
@@ -319,22 +319,22 @@ impl World {
 
     /// Sometimes starts a node with a wrong clock, which is corrected later.
     pub(super) fn set_clock_wrong_at_boot(&mut self, node: usize) {
-        let is_wild = self.trouble.is_on && self.options.faults.wild_jump.is_some();
-        if is_wild && self.trouble.rng.u8(..4) == 0 && self.jump_far(node) {
+        let has_wild_jumps = self.injector.is_on && self.options.faults.wild_jump.is_some();
+        if has_wild_jumps && self.injector.rng.u8(..4) == 0 && self.jump_far(node) {
             self.report.count("clocks wrong at boot");
         }
     }
 
-    pub(super) fn start_later(&mut self, node: usize, max_ms: u64) {
+    pub(super) fn schedule_start(&mut self, node: usize, max_ms: u64) {
         self.nodes[node].is_starting = true;
-        let time = self.trouble.up_to(max_ms);
+        let time = self.injector.up_to(max_ms);
         self.after(time, Event::Start(node));
     }
 
     /// Starts a random partition: symmetric, one-way, or of arbitrary directions between nodes.
     fn partition(&mut self) {
         let count = self.options.node_count;
-        let rng = &mut self.trouble.rng;
+        let rng = &mut self.injector.rng;
         let sides: Vec<bool> = (0..count).map(|_| rng.bool()).collect();
         let shape = rng.u8(..3);
         let mut cuts = Vec::new();
@@ -358,13 +358,13 @@ impl World {
                 self.break_links((*from, *to), Duration::from_secs(3));
             }
         }
-        self.trace.say(self.now, || format!("cut: {cuts:?}"));
-        let time = self.trouble.up_to(20_000);
+        self.trace.log(self.now, || format!("cut: {cuts:?}"));
+        let time = self.injector.up_to(20_000);
         self.after(time, Event::Heal(Heal::Cuts(cuts)));
     }
 
     /// Partitions the given nodes from all others. Returns the blocked directions.
-    pub(super) fn cut_around(&mut self, nodes: &[usize]) -> Vec<(usize, usize)> {
+    pub(super) fn isolate(&mut self, nodes: &[usize]) -> Vec<(usize, usize)> {
         let others = (0..self.options.node_count).filter(|node| !nodes.contains(node));
         let both_ways = |it| nodes.iter().flat_map(move |one| [(it, *one), (*one, it)]);
         let cuts: Vec<_> = others.flat_map(both_ways).collect();
@@ -375,9 +375,9 @@ impl World {
     }
 
     /// Partitions two nodes from all others for a few seconds.
-    pub(super) fn cut_off(&mut self, two: [usize; 2]) {
-        let cuts = self.cut_around(&two);
-        let time = Duration::from_secs(1) + self.trouble.up_to(8_000);
+    pub(super) fn cut_off(&mut self, pair: [usize; 2]) {
+        let cuts = self.isolate(&pair);
+        let time = Duration::from_secs(1) + self.injector.up_to(8_000);
         self.after(time, Event::Heal(Heal::Cuts(cuts)));
     }
 
@@ -389,26 +389,26 @@ impl World {
     }
 
     fn reset(&mut self, node: usize) {
-        let other = self.trouble.rng.usize(..self.options.node_count);
+        let other = self.injector.rng.usize(..self.options.node_count);
         if other != node {
             self.break_links((node, other), Duration::from_millis(200));
         }
     }
 
     /// Makes one of a node's connections half-open by dropping all frames in one direction.
-    fn open_half(&mut self, node: usize) -> bool {
-        let its = |ends: &&(Port, Port)| ends.0.0 == node && ends.1.0 != node;
-        let links: Vec<_> = self.network.links.keys().filter(its).copied().collect();
+    fn make_half_open(&mut self, node: usize) -> bool {
+        let is_outgoing = |ends: &&(Port, Port)| ends.0.0 == node && ends.1.0 != node;
+        let links: Vec<_> = self.network.links.keys().filter(is_outgoing).copied().collect();
         if links.is_empty() {
             return false;
         }
-        let rng = &mut self.trouble.rng;
+        let rng = &mut self.injector.rng;
         let (ends, lane) = (links[rng.usize(..links.len())], rng.usize(..2));
         let link = self.network.links.get_mut(&ends).expect("the link exists");
-        link.lanes[lane].is_mute = true;
+        link.lanes[lane].is_muted = true;
         let generation = link.generation;
         // The fault lasts at most as long as the kernel waits for an acknowledgement.
-        let time = self.trouble.up_to(3_000);
+        let time = self.injector.up_to(3_000);
         self.after(time, Event::Heal(Heal::HalfOpen(ends, generation)));
         true
     }
@@ -416,7 +416,7 @@ impl World {
     /// Chooses the node to restart. Half of the time, prefers a node that is catching up on missed
     /// writes.
     fn choose_node_to_bounce(&mut self, node: usize) -> usize {
-        if self.trouble.rng.bool() {
+        if self.injector.rng.bool() {
             return node;
         }
         let lagging = |(_, process): (usize, &super::process::Process)| {
@@ -434,11 +434,11 @@ impl World {
     }
 
     /// Breaks all connections from one node to another.
-    pub(super) fn break_links(&mut self, (from, to): (usize, usize), noticed: Duration) {
+    pub(super) fn break_links(&mut self, (from, to): (usize, usize), detection_max: Duration) {
         let is_between = |ends: &&(Port, Port)| ends.0.0 == from && ends.1.0 == to;
         let links: Vec<_> = self.network.links.keys().filter(is_between).copied().collect();
         for ends in links {
-            self.break_link(ends, noticed);
+            self.break_link(ends, detection_max);
         }
     }
 
@@ -446,7 +446,7 @@ impl World {
         // Each clock stays within a third of the maximum drift, so any two clocks differ by less
         // than it.
         let third = i64::try_from(self.options.drift_max.as_millis() / 3).expect("it is short");
-        self.nodes[node].clock_ms = self.trouble.rng.i64(-third..=third);
+        self.nodes[node].clock_ms = self.injector.rng.i64(-third..=third);
     }
 
     /// Offsets a clock by up to an hour for a few seconds. Returns `false` if too many clocks are
@@ -456,18 +456,18 @@ impl World {
         let drift_max = self.options.drift_max.as_millis();
         let is_wrong = |it: &usize| u128::from(self.nodes[*it].clock_ms.unsigned_abs()) > drift_max;
         let others = (0..self.nodes.len()).filter(|it| *it != node).filter(is_wrong).count();
-        if self.options.is_within_tolerance && others >= self.spare_count().max(1) {
+        if self.options.is_within_tolerance && others >= self.tolerated_losses().max(1) {
             return false;
         }
-        let ms = self.trouble.rng.i64(-3_600_000..3_600_000);
+        let ms = self.injector.rng.i64(-3_600_000..3_600_000);
         self.nodes[node].clock_ms += ms;
-        let time = self.trouble.up_to(10_000);
+        let time = self.injector.up_to(10_000);
         self.after(time, Event::Heal(Heal::Clock(node)));
         true
     }
 
     fn fail_disk(&mut self, node: usize, fault: Fault) {
-        let rng = &mut self.trouble.rng;
+        let rng = &mut self.injector.rng;
         let mut faults = DiskFaults::NONE;
         if fault == Fault::SlowDisk {
             faults.slow_operation = [0.05, 0.3, 1.0][rng.usize(..3)];
@@ -481,26 +481,28 @@ impl World {
         }
         // All shards of a node share one physical disk, so they get the same faults.
         self.nodes[node].disks.iter().for_each(|disk| disk.set_faults(faults));
-        let time = self.trouble.up_to(12_000);
+        let time = self.injector.up_to(12_000);
         self.after(time, Event::Heal(Heal::Disk(node)));
     }
 
     /// Schedules a machine restart for a node whose WAL has failed.
-    pub(super) fn doom(&mut self, node: usize) {
+    pub(super) fn on_wal_failure(&mut self, node: usize) {
         self.report.count("logs that have failed");
-        let time = self.trouble.up_to(4_000);
+        let time = self.injector.up_to(4_000);
         let run = self.nodes[node].run;
-        (self.nodes[node].is_doomed, self.nodes[node].doomed_at) = (true, self.now);
-        self.after(time, Event::Heal(Heal::Doomed(node, run)));
+        (self.nodes[node].has_failed_wal, self.nodes[node].wal_failed_at) = (true, self.now);
+        self.after(time, Event::Heal(Heal::FailedWal(node, run)));
     }
 
     pub(super) fn on_heal(&mut self, repair: Heal) {
         match repair {
             // All partitions were already healed when fault injection stopped.
-            Heal::Cuts(_) | Heal::Missed { .. } if !self.trouble.is_on => {}
+            Heal::Cuts(_) | Heal::Missed { .. } if !self.injector.is_on => {}
             Heal::UserTimeout(ends, generation) => self.time_out_link(ends, generation),
             Heal::Cuts(cuts) => self.repair_cuts(&cuts),
-            Heal::Missed { node, peer, cuts } => self.lose_latest((node, peer), &cuts),
+            Heal::Missed { node, peer, cuts } => {
+                self.lose_store_after_missed_writes((node, peer), &cuts)
+            }
             Heal::HalfOpen(ends, generation) => {
                 if self.network.links[&ends].generation == generation {
                     self.break_link(ends, Duration::from_millis(100));
@@ -512,26 +514,26 @@ impl World {
                 *deaf = deaf.saturating_sub(1);
             }
             // Clocks were already corrected if fault injection has stopped.
-            Heal::Clock(node) if self.trouble.is_on => self.jump(node),
+            Heal::Clock(node) if self.injector.is_on => self.jump(node),
             Heal::Clock(..) => {}
             Heal::RollBack(copy) => self.roll_back(copy),
             Heal::Disk(node) => {
                 self.nodes[node].clear_disk_faults();
             }
-            Heal::Doomed(node, run) => {
+            Heal::FailedWal(node, run) => {
                 // Avoid a deadlock: the restart waits for a departure, which in turn waits for this
                 // node's WAL (seed 0xab64b).
-                let is_overdue = self.now > self.nodes[node].doomed_at + DOOMED_MAX;
+                let is_overdue = self.now > self.nodes[node].wal_failed_at + FAILED_WAL_TIMEOUT;
                 let is_forced =
                     self.nodes[node].run == run && is_overdue && self.departure.is_some();
                 self.options.is_within_tolerance &= !is_forced || self.may_stop(node);
                 if self.nodes[node].run == run && !is_forced && !self.may_stop(node) {
                     let time = Duration::from_millis(500);
-                    self.after(time, Event::Heal(Heal::Doomed(node, run)));
+                    self.after(time, Event::Heal(Heal::FailedWal(node, run)));
                 } else if self.nodes[node].run == run && self.nodes[node].process.is_some() {
                     self.nodes[node].clear_disk_faults();
                     self.stop(node, true);
-                    self.start_later(node, 500);
+                    self.schedule_start(node, 500);
                 }
             }
         }
@@ -539,11 +541,11 @@ impl World {
 
     /// Stops fault injection and repairs all of its effects.
     pub(super) fn calm(&mut self) {
-        self.trouble.end();
+        self.injector.end();
         self.network.set_calm(true);
         self.resume_delivery();
         (0..self.options.node_count).for_each(|node| self.repair(node));
-        self.trace.say(self.now, || "calm".to_owned());
+        self.trace.log(self.now, || "calm".to_owned());
     }
 
     /// Corrects a node's clock, clears its disk faults, and ensures that it is running or about to
@@ -555,7 +557,7 @@ impl World {
         it.clock_ms = it.clock_ms.clamp(-third, third);
         it.clear_disk_faults();
         if it.process.is_none() {
-            let time = self.trouble.up_to(500);
+            let time = self.injector.up_to(500);
             self.after(time, Event::Start(node));
         }
         self.dispatch(Event::Resume(node));

@@ -7,21 +7,21 @@ use gridkv_cluster::topology::Change;
 
 use super::clients::key_of;
 use super::event::Event;
-use super::history::{Ending, Kind, Operation};
+use super::history::{Kind, OpOutcome, Operation};
 use super::properties;
 use super::world::World;
 
 /// Time limit for the cluster to form.
-const FORMING_MAX: Duration = Duration::from_secs(15);
+const FORMATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit for the cluster to form while some nodes use an older protocol, in which each
 /// topology can name only one node as backfilled.
-const FORMING_MAX_UPGRADED: Duration = Duration::from_secs(40);
+const UPGRADE_FORMATION_TIMEOUT: Duration = Duration::from_secs(40);
 /// Time limit for the cluster to recover after the last fault.
-const HEALING_MAX: Duration = Duration::from_secs(90);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 /// Client ID of the final checking operations.
-const INSPECTOR: usize = usize::MAX;
+const PROBE_CLIENT: usize = usize::MAX;
 /// Maximum number of attempts for each final read.
-const TRY_COUNT: usize = 5;
+const ATTEMPT_COUNT_MAX: usize = 5;
 
 impl World {
     /// Runs all phases of the simulation, and panics if a property is violated.
@@ -30,23 +30,23 @@ impl World {
             let delay = self.network.up_to(Duration::from_secs(2));
             self.after(delay, Event::Start(node));
         }
-        if self.options.is_troubled_early {
+        if self.options.has_early_faults {
             self.start_faults();
         }
-        if !self.options.is_hasty {
-            let is_slow = self.options.is_upgraded;
-            let time_max = if is_slow { FORMING_MAX_UPGRADED } else { FORMING_MAX };
+        if !self.options.has_early_clients {
+            let is_slow = self.options.has_upgrades;
+            let time_max = if is_slow { UPGRADE_FORMATION_TIMEOUT } else { FORMATION_TIMEOUT };
             let has_formed = self.run_until(time_max, Self::has_formed);
-            let is_calm = !self.options.is_troubled_early;
+            let is_calm = !self.options.has_early_faults;
             assert!(has_formed || !is_calm, "the cluster did not form: {:?}", self.epochs());
         }
-        self.begin_clients();
-        if !self.options.is_troubled_early {
+        self.start_clients();
+        if !self.options.has_early_faults {
             self.start_faults();
         }
-        self.run_for(self.options.trouble);
-        if self.options.tries_majority {
-            self.try_majority();
+        self.run_for(self.options.fault_duration);
+        if self.options.tests_majority {
+            self.test_majority();
         }
         self.calm();
         self.run_for(Duration::from_secs(3));
@@ -55,12 +55,12 @@ impl World {
         self.run_epilogue();
         self.back_up();
         self.rot();
-        self.compare();
-        properties::replicas_are_equal_unread(self);
-        self.inspect();
+        self.run_anti_entropy();
+        properties::replicas_match_before_reads(self);
+        self.read_all_keys();
         properties::check(self);
         properties::tombstones_are_collected(self);
-        self.account();
+        self.record_totals();
     }
 
     /// Returns `true` if all nodes are members and no slots are migrating.
@@ -76,18 +76,19 @@ impl World {
     /// Waits until the cluster is healthy.
     pub(super) fn heal(&mut self) {
         let started = self.now;
-        let is_soon_well =
-            self.run_until(HEALING_MAX / 4, |it| properties::check_health(it).is_ok());
-        if !is_soon_well {
+        let is_healthy_early =
+            self.run_until(RECOVERY_TIMEOUT / 4, |it| properties::check_health(it).is_ok());
+        if !is_healthy_early {
             self.remove_orphaned_members();
         }
         let check_health =
-            self.run_until(HEALING_MAX, |world| properties::check_health(world).is_ok());
-        let took = self.now.saturating_since(started).as_millis();
-        self.report.raise("most ms until all is well", u64::try_from(took).unwrap_or(u64::MAX));
+            self.run_until(RECOVERY_TIMEOUT, |world| properties::check_health(world).is_ok());
+        let elapsed_ms = self.now.saturating_since(started).as_millis();
+        self.report
+            .raise("most ms until all is well", u64::try_from(elapsed_ms).unwrap_or(u64::MAX));
         if !check_health {
             let reason = properties::check_health(self).expect_err("the cluster is unhealthy");
-            panic!("unhealthy {HEALING_MAX:?} after the last fault: {reason}");
+            panic!("unhealthy {RECOVERY_TIMEOUT:?} after the last fault: {reason}");
         }
     }
 
@@ -104,11 +105,12 @@ impl World {
         // A delayed request from an earlier process can mark a member as recovering although it
         // lost nothing (seed 0x4c12c). The other members cannot detect this and reject the removal.
         // All acknowledged writes must still survive the forced removal.
-        let is_doubted = |node: &u16| self.loss_tracker.open().all(|(_, lost)| lost.0 != *node);
-        let accepts_loss =
-            !self.options.is_within_tolerance || newest.recovering.iter().any(is_doubted);
+        let is_falsely_recovering =
+            |node: &u16| self.loss_tracker.open().all(|(_, lost)| lost.0 != *node);
+        let accepts_loss = !self.options.is_within_tolerance
+            || newest.recovering.iter().any(is_falsely_recovering);
         for id in orphans {
-            self.trace.say(self.now, || format!("operator removes {id:?}, whose machine is gone"));
+            self.trace.log(self.now, || format!("operator removes {id:?}, whose machine is gone"));
             let now = self.node_now(at);
             let process = self.nodes[at].process.as_mut().expect("the node is running");
             process.order(now, Change::Remove(id.0), accepts_loss);
@@ -118,7 +120,7 @@ impl World {
     }
 
     /// Starts anti-entropy on all nodes and waits for it to complete.
-    fn compare(&mut self) {
+    fn run_anti_entropy(&mut self) {
         let now: Vec<_> = (0..self.nodes.len()).map(|node| self.node_now(node)).collect();
         for (node, now) in self.nodes.iter_mut().zip(now) {
             if let Some(process) = &mut node.process {
@@ -131,7 +133,7 @@ impl World {
         let started = self.now;
         let has_compared =
             |world: &Self| world.running().all(|(_, process)| process.has_compared_since(started));
-        assert!(self.run_until(HEALING_MAX, has_compared), "anti-entropy did not complete");
+        assert!(self.run_until(RECOVERY_TIMEOUT, has_compared), "anti-entropy did not complete");
         for (_, process) in
             self.nodes.iter().enumerate().filter_map(|it| Some((it.0, it.1.process.as_ref()?)))
         {
@@ -162,7 +164,7 @@ impl World {
 
     /// Reads each key twice at the highest available consistency level. The first read repairs
     /// stale replicas, and the second observes the result.
-    fn inspect(&mut self) {
+    fn read_all_keys(&mut self) {
         let members: Vec<usize> = self
             .running()
             .filter(|(_, process)| process.own().is_some())
@@ -190,11 +192,11 @@ impl World {
             }
             self.run_for(Duration::from_millis(500));
         }
-        self.write_last(&members);
+        self.write_new_keys(&members);
     }
 
     /// Returns an operation that the simulator issues itself, on behalf of no client.
-    pub(super) fn inspection(
+    pub(super) fn probe_operation(
         &self,
         node: usize,
         key: usize,
@@ -202,7 +204,7 @@ impl World {
         level: Level,
     ) -> Operation {
         Operation {
-            client: INSPECTOR,
+            client: PROBE_CLIENT,
             node,
             key,
             kind,
@@ -214,7 +216,7 @@ impl World {
             invoked: self.now,
             completed: None,
             before: None,
-            ending: Ending::None,
+            outcome: OpOutcome::None,
         }
     }
 
@@ -227,7 +229,7 @@ impl World {
         kind: Kind,
         level: Level,
     ) {
-        let mut last = Ending::None;
+        let mut last = OpOutcome::None;
         for attempt in 0..try_count {
             let node = members[(key + attempt) % members.len()];
             if self.nodes[node].process.is_none() {
@@ -235,16 +237,16 @@ impl World {
                 self.run_for(Duration::from_millis(500));
                 continue;
             }
-            let mut operation = self.inspection(node, key, kind, level);
+            let mut operation = self.probe_operation(node, key, kind, level);
             operation.value = b"last,".to_vec();
-            let index = self.begin(operation);
-            self.run_until(Duration::from_secs(5), |world| !world.ledger.pending.contains(&index));
-            last = self.ledger.operations[index].ending.clone();
-            if matches!(last, Ending::Found(_) | Ending::Acknowledged(_)) {
+            let index = self.start_operation(operation);
+            self.run_until(Duration::from_secs(5), |world| !world.history.pending.contains(&index));
+            last = self.history.operations[index].outcome.clone();
+            if matches!(last, OpOutcome::Found(_) | OpOutcome::Acknowledged(_)) {
                 return;
             }
-            let is_cut_off = !self.ledger.pending.contains(&index);
-            assert!(is_cut_off || last != Ending::None, "every operation ends");
+            let has_completed = !self.history.pending.contains(&index);
+            assert!(has_completed || last != OpOutcome::None, "every operation ends");
             self.run_for(Duration::from_millis(300));
         }
         if self.options.faults.wild_jump.is_some() {
@@ -252,43 +254,43 @@ impl World {
             // up.
             return self.report.count("operations that fail because of a clock that was far ahead");
         }
-        if self.is_only_copy_damaged() {
+        if self.is_only_replica_damaged() {
             return self.report.count("operations that fail because the only copy is damaged");
         }
-        let seen: Vec<String> =
-            self.running().map(|(node, it)| format!("n{node}: {}", it.seen())).collect();
+        let describe_view: Vec<String> =
+            self.running().map(|(node, it)| format!("n{node}: {}", it.describe_view())).collect();
         panic!(
             "key-{key} cannot be used at {level:?} on the healthy nodes: {kind:?} {last:?}; {}",
-            seen.join(", ")
+            describe_view.join(", ")
         );
     }
 
     fn read(&mut self, members: &[usize], key: usize, level: Level) {
-        self.attempt((members, TRY_COUNT), key, Kind::Read, level);
+        self.attempt((members, ATTEMPT_COUNT_MAX), key, Kind::Read, level);
     }
 
     /// Checks that new keys can be written.
-    fn write_last(&mut self, members: &[usize]) {
+    fn write_new_keys(&mut self, members: &[usize]) {
         for number in 0..3 {
             let key = self.options.key_count + number;
             if self.serving(key) * 2 <= usize::from(self.options.replica_count) {
                 continue;
             }
-            self.attempt((members, TRY_COUNT), key, Kind::Write, Level::Quorum);
-            self.attempt((members, TRY_COUNT), key, Kind::Append, Level::Linearizable);
+            self.attempt((members, ATTEMPT_COUNT_MAX), key, Kind::Write, Level::Quorum);
+            self.attempt((members, ATTEMPT_COUNT_MAX), key, Kind::Append, Level::Linearizable);
             self.report.count("writes after all is well");
         }
     }
 
     /// Adds the totals of the run to the report.
-    fn account(&mut self) {
+    fn record_totals(&mut self) {
         let seconds = self.now.as_nanos() / 1_000_000_000;
         self.report.add("simulated seconds", seconds);
-        let operations = self.ledger.operations.len() as u64;
+        let operations = self.history.operations.len() as u64;
         self.report.add("operations", operations);
-        let most: Vec<super::process::Held> = self.running().map(|(_, it)| it.most).collect();
-        for most in &most {
-            self.watch.note_held(most);
+        let peak: Vec<super::process::Usage> = self.running().map(|(_, it)| it.peak).collect();
+        for peak in &peak {
+            self.monitor.record_peak(peak);
         }
         let forwarded: u64 = self.running().map(|(_, it)| it.forwarded_count()).sum();
         self.report.add("commands forwarded", forwarded);
