@@ -391,8 +391,8 @@ impl AntiEntropy {
         reply: Reply,
         mutation: Option<&Mutation<'_>>,
     ) {
-        let (collected, trusted_through, ignored_up_to) =
-            (self.collected(), self.trusted_deletions_through(), self.ignored_through());
+        let (collected, ignored_up_to) = (self.collected(), self.ignored_through());
+        let trusted_through = self.trusted_deletions_through();
         let needs_old = self.needs_old_records_of(from, versions);
         let Some((_, pass)) = &mut self.pass else { return };
         if reply.request != self.request || from != pass.peer {
@@ -447,12 +447,17 @@ impl AntiEntropy {
                 continue;
             }
             self.record_old_value(&mutation);
-            self.stats.records += 1;
-            self.stats.record_bytes += archive.len() as u64;
-            let mut record = rkyv::util::AlignedVec::with_capacity(archive.len());
-            record.extend_from_slice(archive);
-            self.outputs.push_back(AntiEntropyOutput::Merge { ask, record: Rc::new(record) });
+            self.merge(ask, archive);
         }
+    }
+
+    /// Emits a request to merge a fetched record.
+    fn merge(&mut self, ask: PeerRequest, archive: &[u8]) {
+        self.stats.records += 1;
+        self.stats.record_bytes += archive.len() as u64;
+        let mut record = rkyv::util::AlignedVec::with_capacity(archive.len());
+        record.extend_from_slice(archive);
+        self.outputs.push_back(AntiEntropyOutput::Merge { ask, record: Rc::new(record) });
     }
 
     /// Handles the local replica's reply to a merge. `clock_error` is the reason why this node

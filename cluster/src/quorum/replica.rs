@@ -233,9 +233,9 @@ impl Replica {
         token: Token,
         mutation: &Mutation<'_>,
     ) -> Result<Response, Busy> {
-        let (request, kind, is_brief) =
-            (header.request, header.kind.base_kind(), header.kind != header.kind.base_kind());
-        if kind == PeerRequestKind::Clock {
+        use PeerRequestKind as Kind;
+        let (request, kind) = (header.request, header.kind.base_kind());
+        if kind == Kind::Clock {
             return Ok(Response::plain(request, ReplyKind::Clock));
         }
         let refused = |reason| {
@@ -245,28 +245,21 @@ impl Replica {
         if let Some(reason) = refusal_reason(context, PeerRequest { kind, ..header }, token) {
             return Ok(refused(reason));
         }
-        let version = match kind {
-            PeerRequestKind::Read => Version::ZERO,
-            _ => mutation.version,
-        };
+        let version = if kind == Kind::Read { Version::ZERO } else { mutation.version };
         if clock.observe(version.timestamp, context.wall).is_err() {
             return Ok(refused(Reason::Drift));
         }
         let fence = context.view.topology.collection.fence();
         let result = match kind {
-            PeerRequestKind::Read | PeerRequestKind::ReadForLease => {
-                self.read(records, request, token, mutation.key)
-            }
+            Kind::Read | Kind::ReadForLease => self.read(records, request, token, mutation.key),
             // Acknowledged writes below the fence are already here or will arrive through
             // anti-entropy.
-            PeerRequestKind::Repair | PeerRequestKind::Write | PeerRequestKind::Prepare
-                if version <= fence =>
-            {
-                probe!(kind == PeerRequestKind::Repair, "late for the fence");
+            Kind::Repair | Kind::Write | Kind::Prepare if version <= fence => {
+                probe!(kind == Kind::Repair, "late for the fence");
                 let preempted = Response::plain(request, ReplyKind::Preempted { by: fence.into() });
                 Ok(Response { reply: preempted.reply.filter(|_| request != 0), ..preempted })
             }
-            PeerRequestKind::Write => {
+            Kind::Write => {
                 if let Some(reason) = may_have_lost_newer(context, clock, token, version) {
                     return Ok(refused(reason));
                 }
@@ -274,24 +267,19 @@ impl Replica {
                     |newest: Version| clock.check(newest.timestamp, context.wall).is_ok();
                 self.write(records, request, token, mutation, is_within_drift)
             }
-            PeerRequestKind::Repair | PeerRequestKind::Merge => {
-                self.repair(records, header, token, mutation)
-            }
-            PeerRequestKind::Accept if !is_brief => {
+            Kind::Repair | Kind::Merge => self.repair(records, header, token, mutation),
+            Kind::Accept if kind == header.kind => {
                 self.accept(records, request, token, fence, mutation)
             }
-            PeerRequestKind::Accept | PeerRequestKind::AcceptDelta => {
+            Kind::Accept | Kind::AcceptDelta => {
                 self.accept_delta(records, request, token, fence, mutation)
             }
-            PeerRequestKind::Prepare | PeerRequestKind::PrepareBrief => {
+            Kind::Prepare | Kind::PrepareBrief => {
                 self.prepare(records, header, token, mutation.key, version)
             }
             // Range requests are handled by the owner of the store (see `comparable`), and
             // watermarks by its driver.
-            PeerRequestKind::Clock
-            | PeerRequestKind::Compare
-            | PeerRequestKind::Mark
-            | PeerRequestKind::ReadWatermark => {
+            Kind::Clock | Kind::Compare | Kind::Mark | Kind::ReadWatermark => {
                 return Ok(refused(Reason::NotMine));
             }
         };

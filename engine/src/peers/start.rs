@@ -320,13 +320,9 @@ impl ClusterNode {
                 invalid_option("data", &format!("{path} {problem}"))
             })?;
         let now = Now::new(Instant::ZERO, crate::runtime::clock::wall_time());
+        let config = member::Config { evict_after: options.evict_after };
         let parts = ControlSetup {
-            member: member::Member::new(
-                now,
-                swim,
-                consensus,
-                member::Config { evict_after: options.evict_after },
-            ),
+            member: member::Member::new(now, swim, consensus, config),
             local: Arc::clone(&self.local),
             run: self.hello.run,
             datagrams: datagrams.expect("the control core has the gossip socket"),

@@ -149,7 +149,7 @@ impl World {
     /// Performs the next step of the current departure.
     pub(super) fn advance_departure(&mut self) {
         let Some(departure) = self.departure else { return };
-        let Departure { node, id, own, kind, seen, .. } = departure;
+        let Departure { node, id, kind, seen, .. } = departure;
         if matches!(kind, DepartureKind::MoreReplicas | DepartureKind::FewerReplicas) {
             return self.advance_replication_change(kind == DepartureKind::MoreReplicas);
         }
@@ -170,34 +170,7 @@ impl World {
             format!("operator looks after n{node}, {kind:?}: epoch {epoch:?}, leaving {is_leaving}")
         });
         if epoch.is_some() && member.is_none() {
-            if let Some(MistakenRemoval { node: other, id, own: victim }) = departure.mistaken {
-                let (is_alive, kind) = (kind == DepartureKind::IsCutOff, DepartureKind::Stays);
-                let lost = Some((node, own));
-                // Votes for the removal expire with the next epoch.
-                let seen = epoch.map_or(seen, |epoch| epoch + 1);
-                let (mistaken, partner) = (None, None);
-                let departure =
-                    Departure { node: other, id, own: victim, kind, seen, mistaken, partner, lost };
-                self.departure = Some(departure);
-                if is_alive {
-                    self.stop(node, false);
-                    self.renew(node, "");
-                }
-                return self.after(CHECK_INTERVAL, Event::Operator);
-            }
-            self.complete_departure(departure);
-            // Other members now hold its data.
-            self.loss_tracker.heal(self.now, node, own);
-            if matches!(
-                kind,
-                DepartureKind::Leaves
-                    | DepartureKind::MayStay
-                    | DepartureKind::Stays
-                    | DepartureKind::IsCutOff
-            ) {
-                self.retire_member(node, own);
-            }
-            return;
+            return self.on_member_gone(departure, epoch);
         }
         // An earlier request may still make the member leave.
         let is_settled = !is_leaving && !self.running().any(|(_, process)| process.has_orders());
@@ -229,6 +202,38 @@ impl World {
             _ => return,
         };
         self.request_change(change, Some(id));
+    }
+
+    /// Continues a departure whose member is absent from the topology of `epoch`.
+    fn on_member_gone(&mut self, departure: Departure, epoch: Option<u64>) {
+        let Departure { node, own, kind, seen, .. } = departure;
+        if let Some(MistakenRemoval { node: other, id, own: victim }) = departure.mistaken {
+            let (is_alive, kind) = (kind == DepartureKind::IsCutOff, DepartureKind::Stays);
+            let lost = Some((node, own));
+            // Votes for the removal expire with the next epoch.
+            let seen = epoch.map_or(seen, |epoch| epoch + 1);
+            let (mistaken, partner) = (None, None);
+            let departure =
+                Departure { node: other, id, own: victim, kind, seen, mistaken, partner, lost };
+            self.departure = Some(departure);
+            if is_alive {
+                self.stop(node, false);
+                self.renew(node, "");
+            }
+            return self.after(CHECK_INTERVAL, Event::Operator);
+        }
+        self.complete_departure(departure);
+        // Other members now hold its data.
+        self.loss_tracker.heal(self.now, node, own);
+        if matches!(
+            kind,
+            DepartureKind::Leaves
+                | DepartureKind::MayStay
+                | DepartureKind::Stays
+                | DepartureKind::IsCutOff
+        ) {
+            self.retire_member(node, own);
+        }
     }
 
     /// Restarts a replacement node as an ordinary joining node. The member is being removed instead

@@ -55,7 +55,7 @@ use gridkv_cluster::quorum::{
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::state::Survey;
 use gridkv_cluster::wire::message::{
-    self, DecodeError, Message, PeerRequest, PeerRequestKind, Reply, ReplyKind,
+    self, DecodeError, Message, PeerRequest, PeerRequestKind, Reply,
 };
 use gridkv_cluster::{
     HybridClock, Instant, NodeId, Now, ShardRange, Slot, Timestamp, Token, Version, WallTime,
@@ -484,23 +484,8 @@ impl Replication {
                             &mutation,
                         );
                     }
-                    Message::Reply(
-                        Reply { request, kind: ReplyKind::StoredWatermark { mark }, .. },
-                        _,
-                    ) => {
-                        self.on_stored_watermark(from, request, mark.into());
-                    }
-                    Message::Reply(reply, record) if AntiEntropy::owns_request(reply.request) => {
-                        let versions = replica_repair::Versions(shards);
-                        self.anti_entropy.on_reply(now, &versions, from, reply, record.as_ref());
-                    }
                     Message::Reply(reply, record) => {
-                        self.traces.end(
-                            now.at,
-                            SpanPart::ReplicaRequest(reply.request, from),
-                            "answered",
-                        );
-                        self.coordinator.on_reply(now, from, reply, record.as_ref());
+                        self.on_peer_reply(now, shards, from, reply, record.as_ref())
                     }
                 }
                 self.run(now, shards);

@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 
 use gridkv_cluster::anti_entropy::{
-    self, AntiEntropyOutput, Compared, Garbage, RepairProgress, Stats, Stretch,
+    self, AntiEntropy, AntiEntropyOutput, Compared, Garbage, RepairProgress, Stats, Stretch,
 };
 use gridkv_cluster::wire::comparison::first_token;
-use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind};
+use gridkv_cluster::wire::message::{PeerRequest, PeerRequestKind, Reply, ReplyKind};
 use gridkv_cluster::{Instant, Mutation, NodeId, Now, ShardRange, Token, TokenKey, Version};
 
+use super::traces::SpanPart;
 use super::{Replication, ReplicationOutput, place};
 use crate::shard::Shard;
 use crate::shards::Shards;
@@ -56,6 +57,26 @@ pub(super) fn token_of(token_key: &TokenKey, ask: &PeerRequest, mutation: &Mutat
 }
 
 impl Replication {
+    /// Passes a peer's reply to the state machine that sent the request.
+    #[inline]
+    pub(super) fn on_peer_reply(
+        &mut self,
+        now: Now,
+        shards: &mut Shards,
+        from: NodeId,
+        reply: Reply,
+        record: Option<&Mutation<'_>>,
+    ) {
+        if let ReplyKind::StoredWatermark { mark } = reply.kind {
+            self.on_stored_watermark(from, reply.request, mark.into());
+        } else if AntiEntropy::owns_request(reply.request) {
+            self.anti_entropy.on_reply(now, &Versions(shards), from, reply, record);
+        } else {
+            self.traces.end(now.at, SpanPart::ReplicaRequest(reply.request, from), "answered");
+            self.coordinator.on_reply(now, from, reply, record);
+        }
+    }
+
     /// Starts the anti-entropy comparisons that are due and advances the others. Returns true if
     /// there was any work.
     pub(super) fn advance_anti_entropy(&mut self, now: Now, shards: &mut Shards) -> bool {
