@@ -154,6 +154,9 @@ fn on_disk(directory: &Path) -> Shard {
         sync_method,
         space: SharedSpace::default(),
     };
-    let store = Registry::default().open("file", &options(Some(disk)));
+    let store = Registry::default()
+        .get("file")
+        .expect("the backend is built in")
+        .open(&options(Some(disk)));
     Shard::new(store.expect("the directory is empty"), Some(io))
 }

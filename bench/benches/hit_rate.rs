@@ -106,8 +106,11 @@ impl Cache {
             tombstones: Tombstones::Drop,
             seed: 1,
         };
-        let store =
-            Registry::default().open("cache", &options).expect("the cache backend is built in");
+        let store = Registry::default()
+            .get("cache")
+            .expect("the backend is built in")
+            .open(&options)
+            .expect("the store opens");
         Self { store, tokens, version: 0 }
     }
 

@@ -103,7 +103,11 @@ fn open() -> Box<dyn Storage> {
         tombstones: Tombstones::Drop,
         seed: 1,
     };
-    Registry::default().open("memory", &options).expect("the backend is built in")
+    Registry::default()
+        .get("memory")
+        .expect("the backend is built in")
+        .open(&options)
+        .expect("the store opens")
 }
 
 /// Maps each index to a distinct pseudo-random number. The CRC-16 of consecutive numbers visits

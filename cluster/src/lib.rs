@@ -19,6 +19,7 @@
 //! - [`member`]: [`Member`](member::Member), which composes failure detection and topology
 //!   consensus
 //! - [`state`]: the state exchanged between that state machine and the cores
+//! - [`registry`]: looks up storage backends and transports by name
 
 #![forbid(unsafe_code)]
 #![cfg_attr(
@@ -40,6 +41,7 @@ pub mod mutation;
 pub mod probe;
 pub mod quorum;
 pub mod receipts;
+pub mod registry;
 pub mod state;
 #[cfg(feature = "membership")]
 pub mod swim;

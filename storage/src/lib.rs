@@ -62,6 +62,7 @@ pub use backend::{
     RemovalCause, Replicable, Reporting, Reserve, Stats, Step, Storage, StoreEvent, Ticket,
     Tombstones,
 };
+pub use gridkv_cluster::registry::UnknownName;
 #[cfg(feature = "memory")]
 pub use memory::MemoryStorage;
 pub use registry::{Backend, OpenError, Registry, Retention};

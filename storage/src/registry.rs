@@ -6,12 +6,13 @@
 //! let mut registry = Registry::new();
 //! let own = Backend::new(Retention::Process, |options| Ok(Box::new(MemoryStorage::new(options))));
 //! registry.register("own", own);
-//! assert_eq!(registry.retention("own").unwrap(), Retention::Process);
+//! assert_eq!(registry.get("own").unwrap().retention(), Retention::Process);
 //! ```
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
+
+use gridkv_cluster::registry::{self, Component};
 
 use crate::backend::{Options, Storage};
 
@@ -52,46 +53,42 @@ impl Backend {
     ) -> Self {
         Self { retention, open: Arc::new(open) }
     }
+
+    /// Returns how long the backend retains records.
+    #[must_use]
+    pub const fn retention(&self) -> Retention {
+        self.retention
+    }
+
+    /// Opens a store.
+    ///
+    /// # Errors
+    ///
+    /// The backend's error.
+    pub fn open(&self, options: &Options) -> Result<Box<dyn Storage>, OpenError> {
+        (self.open)(options)
+    }
 }
 
 /// A store could not be opened. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// No backend has this name.
-    #[error("unknown storage backend `{name}`: expected one of {known}")]
-    Unknown {
-        /// The requested name.
-        name: String,
-        /// The names of all backends, separated by commas.
-        known: String,
-    },
     /// The backend failed to open the store.
     #[error("storage backend failed to open")]
     Backend(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// Maps names to backends. The built-in backends are registered initially, and other crates can add
-/// more.
-#[derive(Clone, Debug)]
-pub struct Registry {
-    backends: BTreeMap<String, Backend>,
-}
+/// Maps names to backends.
+pub type Registry = registry::Registry<Backend>;
 
-impl Default for Registry {
-    fn default() -> Self {
-        Self::new()
-    }
-}
+impl Component for Backend {
+    const KIND: &str = "storage backend";
 
-impl Registry {
-    /// Creates a registry with the built-in backends whose cargo features are enabled.
-    #[must_use]
-    pub fn new() -> Self {
-        #[cfg_attr(
-            not(any(feature = "memory", feature = "file", feature = "lsm")),
-            expect(unused_mut, reason = "no backend is registered if all features are disabled")
-        )]
-        let mut registry = Self { backends: BTreeMap::new() };
+    #[cfg_attr(
+        not(any(feature = "memory", feature = "file", feature = "lsm")),
+        expect(unused_variables, reason = "no backend is registered if all features are disabled")
+    )]
+    fn register_built_in(registry: &mut Registry) {
         #[cfg(feature = "memory")]
         for (name, retention) in [("memory", Retention::Process), ("cache", Retention::Cache)] {
             let open = move |options: &Options| {
@@ -101,42 +98,11 @@ impl Registry {
                 }
                 Ok(Box::new(crate::MemoryStorage::new(&options)) as Box<dyn Storage>)
             };
-            registry.register(name, Backend::new(retention, open));
+            registry.register(name, Self::new(retention, open));
         }
         #[cfg(feature = "file")]
-        registry.register("file", Backend::new(Retention::Disk, crate::file::open_backend));
+        registry.register("file", Self::new(Retention::Disk, crate::file::open_backend));
         #[cfg(feature = "lsm")]
         registry.register("lsm", crate::lsm::backend());
-        registry
-    }
-
-    /// Adds a backend, or replaces the one with this name.
-    pub fn register(&mut self, name: &str, backend: Backend) {
-        self.backends.insert(name.to_owned(), backend);
-    }
-
-    /// Returns the retention of the backend called `name`.
-    ///
-    /// # Errors
-    ///
-    /// [`OpenError::Unknown`].
-    pub fn retention(&self, name: &str) -> Result<Retention, OpenError> {
-        self.get(name).map(|backend| backend.retention)
-    }
-
-    /// Opens a store with the backend called `name`.
-    ///
-    /// # Errors
-    ///
-    /// [`OpenError::Unknown`] if no backend has this name; otherwise the backend's error.
-    pub fn open(&self, name: &str, options: &Options) -> Result<Box<dyn Storage>, OpenError> {
-        (self.get(name)?.open)(options)
-    }
-
-    fn get(&self, name: &str) -> Result<&Backend, OpenError> {
-        self.backends.get(name).ok_or_else(|| {
-            let known = self.backends.keys().cloned().collect::<Vec<_>>().join(", ");
-            OpenError::Unknown { name: name.to_owned(), known }
-        })
     }
 }

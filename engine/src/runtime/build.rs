@@ -180,7 +180,8 @@ fn open_store(
         tombstones: if node.is_replicated() { Tombstones::Keep } else { Tombstones::Drop },
         seed: node.started_wall.as_millis() ^ u64::from(index),
     };
-    registry.open(&config.storage, &options).map_err(|error| OpenError::Storage(describe(&error)))
+    let backend = registry.get(&config.storage).map_err(|it| OpenError::Storage(it.to_string()))?;
+    backend.open(&options).map_err(|error| OpenError::Storage(describe(&error)))
 }
 
 /// Formats an error and its chain of causes as one line.

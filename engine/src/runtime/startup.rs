@@ -17,7 +17,7 @@ use gridkv_cluster::TokenKey;
 use gridkv_core::shard::SMALL_VALUE_BYTES;
 use gridkv_core::shards::Layout;
 use gridkv_net::ring::Doorbell;
-use gridkv_storage::Registry;
+use gridkv_storage::{Backend, Registry};
 
 use super::build::{build_core, describe};
 use crate::api::changes::ChangeLogs;
@@ -437,7 +437,7 @@ pub(crate) fn announce_stopped(id: usize, node: &Node) {
 
 /// Looks up the configured backend and applies its retention to `config`.
 fn apply_backend_retention(config: &mut Config, registry: &Registry) -> Result<(), OpenError> {
-    let retention = registry.retention(&config.storage);
+    let retention = registry.get(&config.storage).map(Backend::retention);
     config.set_retention(retention.map_err(|error| OpenError::Storage(describe(&error)))?)
 }
 

@@ -45,8 +45,9 @@ use std::time::Duration;
 pub use gridkv_cluster::identity::{DATAGRAM_BYTES_MAX, Identity};
 
 pub use self::opening::{First, read_preamble, send_preamble};
-pub use self::registry::{Encryption, Registry, Transport, UnknownTransport};
+pub use self::registry::{Encryption, Registry, Transport};
 pub use crate::ring::Interest;
+pub use gridkv_cluster::registry::UnknownName;
 
 /// The options for opening a transport.
 #[derive(Clone, Debug)]

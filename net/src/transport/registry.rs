@@ -10,10 +10,11 @@
 //! assert!(registry.get("pigeon").unwrap_err().to_string().contains("own, "));
 //! ```
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+
+use gridkv_cluster::registry::{self, Component};
 
 use super::{Endpoint, Options, tcp};
 
@@ -70,55 +71,17 @@ impl Transport {
     }
 }
 
-/// No transport has this name.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("unknown transport `{name}`: expected one of {known}")]
-pub struct UnknownTransport {
-    /// The name that was given.
-    pub name: String,
-    /// The names of all transports, separated by commas.
-    pub known: String,
-}
+/// Maps names to transports.
+pub type Registry = registry::Registry<Transport>;
 
-/// Transports by name. The built-in ones are present from the start; other crates can add more.
-#[derive(Clone, Debug)]
-pub struct Registry {
-    transports: BTreeMap<String, Transport>,
-}
+impl Component for Transport {
+    const KIND: &str = "transport";
 
-impl Default for Registry {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-impl Registry {
-    /// Creates a registry with the built-in transports whose cargo features are enabled.
-    #[must_use]
-    pub fn new() -> Self {
-        let mut registry = Self { transports: BTreeMap::new() };
-        registry.register("tcp", Transport::new(Encryption::Optional, tcp::open));
+    fn register_built_in(registry: &mut Registry) {
+        registry.register("tcp", Self::new(Encryption::Optional, tcp::open));
         #[cfg(feature = "tls")]
-        registry.register("tls", Transport::new(Encryption::Tls, tcp::open));
+        registry.register("tls", Self::new(Encryption::Tls, tcp::open));
         #[cfg(feature = "quic")]
-        registry.register("quic", Transport::new(Encryption::Own, super::quic::open));
-        registry
-    }
-
-    /// Adds a transport, or replaces the one with this name.
-    pub fn register(&mut self, name: &str, transport: Transport) {
-        self.transports.insert(name.to_owned(), transport);
-    }
-
-    /// Returns the transport called `name`.
-    ///
-    /// # Errors
-    ///
-    /// [`UnknownTransport`], which lists the registered names.
-    pub fn get(&self, name: &str) -> Result<&Transport, UnknownTransport> {
-        self.transports.get(name).ok_or_else(|| {
-            let known = self.transports.keys().cloned().collect::<Vec<_>>().join(", ");
-            UnknownTransport { name: name.to_owned(), known }
-        })
+        registry.register("quic", Self::new(Encryption::Own, super::quic::open));
     }
 }

@@ -30,7 +30,11 @@ fn options(directory: &Path, durability: Durability, options: &Options) -> Optio
 
 fn open(directory: &TempDir, tombstones: Tombstones) -> Box<dyn Storage> {
     let options = options(directory.path(), Durability::Commit, &contract::options(tombstones));
-    Registry::new().open("lsm", &options).expect("the directory is sound")
+    Registry::new()
+        .get("lsm")
+        .expect("the backend is built in")
+        .open(&options)
+        .expect("the directory is sound")
 }
 
 #[test]
@@ -41,7 +45,11 @@ fn lsm_satisfies_the_contract() {
         let directory = tempfile::tempdir().expect("a temporary directory can be created");
         let options = options(directory.path(), Durability::None, requested);
         directories.borrow_mut().push(directory);
-        registry.open("lsm", &options).expect("the directory is empty")
+        registry
+            .get("lsm")
+            .expect("the backend is built in")
+            .open(&options)
+            .expect("the directory is empty")
     });
 }
 

@@ -15,7 +15,9 @@ const KEY_COUNT: u16 = 3_000;
 #[test]
 fn memory_store_satisfies_the_contract() {
     let registry = Registry::new();
-    contract::check(&|options| registry.open("memory", options).unwrap());
+    contract::check(&|options| {
+        registry.get("memory").expect("the backend is built in").open(options).unwrap()
+    });
 }
 
 fn key(number: u16) -> [u8; 4] {

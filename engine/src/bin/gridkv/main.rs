@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use clap::error::ContextKind;
 use clap::{Arg, ArgMatches, Command};
-use gridkv::storage::{Registry, Retention};
+use gridkv::storage::{Backend, Registry, Retention};
 use gridkv::{Config, Engine, LogFormat, OPTIONS, OptionInfo};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::stdio::stderr;
@@ -301,7 +301,7 @@ fn run(
         Err(error) => return Err(error.to_string()),
     };
     allocator::tune_for_memory_limit(max_memory, engine.core_count());
-    let retention = Registry::new().retention(&storage);
+    let retention = Registry::new().get(&storage).map(Backend::retention);
     if retention.is_ok_and(|retention| retention != Retention::Disk) {
         tracing::warn!("storage is {storage}: all keys are lost when this process exits");
     }
