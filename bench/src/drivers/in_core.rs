@@ -161,7 +161,7 @@ struct Prepared {
 struct PreparedRequest {
     operation: Operation,
     key_start: u32,
-    key_len: u16,
+    key_len: u32,
     value_start: u32,
     value_len: u32,
     time_to_live: Option<Duration>,
@@ -184,11 +184,11 @@ impl Prepared {
             if u64::from(handle.shard_of(request.key)) != shard {
                 continue;
             }
-            // Keys are at most 64 KiB, and values and the pool are far below 4 GiB.
+            // The keys, the values and the pool are all far below 4 GiB.
             prepared.requests.push(PreparedRequest {
                 operation: request.operation,
                 key_start: prepared.keys.len() as u32,
-                key_len: request.key.len() as u16,
+                key_len: request.key.len() as u32,
                 value_start: rng.usize(..VALUE_POOL_BYTES) as u32,
                 value_len: request.value.len() as u32,
                 time_to_live: request.time_to_live,
@@ -211,7 +211,7 @@ impl Prepared {
 
     #[inline]
     fn key(&self, request: &PreparedRequest) -> &[u8] {
-        &self.keys[request.key_start as usize..][..usize::from(request.key_len)]
+        &self.keys[request.key_start as usize..][..request.key_len as usize]
     }
 
     #[inline]
@@ -429,6 +429,14 @@ mod tests {
             assert!(recorder.all().count() > 0);
             assert!(measurement.window > Duration::ZERO);
         }
+    }
+
+    #[test]
+    fn prepared_keys_keep_the_maximum_length() {
+        let workload = parse_measure("in-core", "--keys 1 --key-size 65536").workload.workload();
+        let engine = gridkv::Engine::builder().cores(1).storage("memory").open().unwrap();
+        let prepared = Prepared::draw(&workload.unwrap(), &engine.handle(), 0);
+        assert_eq!(prepared.key(&prepared.requests[0]).len(), 65_536);
     }
 
     #[test]
