@@ -297,9 +297,25 @@ fn free_network(node_count: usize) -> io::Result<u8> {
         })
     };
     // Start at a subnet derived from the process ID, so that concurrent benchmarks rarely collide.
-    let first = (std::process::id() % u32::from(NETWORKS)) as u8;
-    (0..NETWORKS)
-        .map(|step| 1 + (u16::from(first) + u16::from(step)) as u8 % NETWORKS)
+    networks_from(std::process::id())
         .find(|&network| is_free(network))
         .ok_or_else(|| io::Error::other("no free addresses in 127.79.0.0/16"))
+}
+
+/// Returns every subnet once, starting at a position derived from `seed`.
+fn networks_from(seed: u32) -> impl Iterator<Item = u8> {
+    (1..=NETWORKS).cycle().skip((seed % u32::from(NETWORKS)) as usize).take(NETWORKS.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_subnet_is_tried_from_any_start() {
+        for seed in [0, 57, 199, u32::MAX] {
+            let networks: BTreeSet<u8> = networks_from(seed).collect();
+            assert_eq!(networks, (1..=NETWORKS).collect(), "{seed}");
+        }
+    }
 }
