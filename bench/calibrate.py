@@ -1,14 +1,12 @@
 #!/usr/bin/env python3
-"""Holds the figures of gridkv-bench against those of servers that know the truth.
+"""Checks the results of gridkv-bench against servers with known behavior. Servers run on CPU 0, the load on CPU 1.
 
-    bench/calibrate.py GRIDKV_BENCH [figures] [self] [knee]
+    bench/calibrate.py GRIDKV_BENCH [accuracy] [self] [knee]
 
-figures  A server that takes 2 ms for a request (fixed, exponential, or with pauses) is offered 0.5 to 2 times its limit. It
-         notes when each request came and was answered, and its own CPU time. 1.5 minutes.
-self     `compare` of the program's responder with itself, 40 times: how many tables claim a difference. 2 minutes.
-knee     `capacity` of that server five times, beside a busy loop on each processor. 4 minutes.
-
-The servers run on processor 0, the load on processor 1.
+accuracy  Offers 0.5 to 2 times its capacity to a server that takes 2 ms per request (fixed, exponential, or with pauses)
+          and that logs its own timestamps and CPU time. 1.5 minutes.
+self      Compares `gridkv-bench respond` with itself 40 times, and counts the significant differences. 2 minutes.
+knee      Searches for the saturation point of the 2 ms server five times, with a busy loop on each CPU. 4 minutes.
 """
 import json
 import math
@@ -24,8 +22,8 @@ import time
 SERVICE, WARMUP, DURATION = 0.002, 0.5, 5.0
 
 
-def serve(listener, manner, control):
-    """Answers one request at a time. Returns for each GET when it was read and answered, and the CPU time until then."""
+def serve(listener, distribution, control):
+    """Serves one request at a time. Logs the arrival time, reply time and cumulative CPU time of each GET."""
     os.sched_setaffinity(0, {0})
     peers, log, rng = [], [], random.Random(1)
     while control not in (ready := select.select([listener, control, *peers], [], [])[0]):
@@ -41,9 +39,9 @@ def serve(listener, manner, control):
                 peers.remove(peer)
                 continue
             if b"GET" in request:
-                # Half of the time is spent on the CPU, so that its time differs from that of the clock.
-                length = rng.expovariate(1 / SERVICE) if manner == "exponential" else SERVICE
-                time.sleep(length / 2 + 0.1 * (manner == "pauses" and len(log) % 500 == 499))
+                # Sleep for half of the service time, so that CPU time differs from wall time.
+                length = rng.expovariate(1 / SERVICE) if distribution == "exponential" else SERVICE
+                time.sleep(length / 2 + 0.1 * (distribution == "pauses" and len(log) % 500 == 499))
                 while time.monotonic() < read_at + length:
                     pass
                 log.append((read_at, time.monotonic(), time.process_time()))
@@ -51,11 +49,11 @@ def serve(listener, manner, control):
     control.send(log)
 
 
-def against(manner, command, *options):
+def against(distribution, command, *options):
     """The report of a command against a new server, and that server's log."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         ours, its = multiprocessing.Pipe()
-        server = multiprocessing.Process(target=serve, args=(listener, manner, its))
+        server = multiprocessing.Process(target=serve, args=(listener, distribution, its))
         server.start()
         target = f"127.0.0.1:{listener.getsockname()[1]}"
     report = bench(command, target, "--reads", "1", *options)
@@ -70,17 +68,17 @@ def bench(*arguments):
     return json.loads(subprocess.run(line, stdout=subprocess.PIPE, check=False).stdout)
 
 
-def figures():
-    print("| server | offered | rate | p50 | p99 | CPU a request |   (deviations from the server's own figures)")
-    for manner in ("fixed", "exponential", "pauses"):
+def accuracy():
+    print("| server | offered | throughput | p50 | p99 | CPU per request |   (deviations from the server's log)")
+    for distribution in ("fixed", "exponential", "pauses"):
         for share in (0.5, 0.9, 1.2, 2):
             rate = share / SERVICE
             times = ("--warmup", f"{WARMUP * 1000:.0f}ms", "--duration", f"{DURATION:.0f}s")
-            report, log = against(manner, "run", "-c", 1, "--rate", rate, "--arrivals", "fixed", *times)
-            # No request comes before it is due, so the earliest one tells when the schedule began.
+            report, log = against(distribution, "run", "-c", 1, "--rate", rate, "--arrivals", "fixed", *times)
+            # No request arrives early, so the least delayed one gives the start of the schedule.
             origin = min(read_at - number / rate for number, (read_at, *_) in enumerate(log))
             within = [it for it in log if WARMUP <= it[1] - origin < WARMUP + DURATION]
-            # What was never sent has waited until the last reply.
+            # Unsent requests count as waiting until the last reply.
             ended = lambda number: log[min(number, len(log) - 1)][1] - origin
             due = range(math.ceil(WARMUP * rate), math.ceil((WARMUP + DURATION) * rate))
             latencies = sorted((ended(number) - number / rate) * 1e6 for number in due)
@@ -93,7 +91,7 @@ def figures():
                 (found["latency"]["p99_us"], percentile(0.99)),
                 (found["server"]["cpu_us_per_request"], cpu),
             ]
-            print(f"| {manner} | {share} |", *(f"{ours:.0f} ({ours / truth - 1:+.1%}) |" for ours, truth in pairs), flush=True)
+            print(f"| {distribution} | {share} |", *(f"{ours:.0f} ({ours / truth - 1:+.1%}) |" for ours, truth in pairs), flush=True)
 
 
 def with_itself():
@@ -101,7 +99,7 @@ def with_itself():
     options = ("--a-cmd", server, "--b-cmd", server, "--server-cpus", 0, "--warmup", "50ms", "--duration", "200ms")
     tables = [bench("compare", *options)["comparison"]["ratios"].values() for _ in range(40)]
     count = sum(any(it["verdict"] != "no_difference" for it in table) for table in tables)
-    print(f"{count} of 40 comparisons of a server with itself claim a difference")
+    print(f"{count} of 40 comparisons of a server with itself report a significant difference")
 
 
 def knee():
@@ -116,7 +114,7 @@ def knee():
 
 
 if __name__ == "__main__":
-    parts = {"figures": figures, "self": with_itself, "knee": knee}
+    parts = {"accuracy": accuracy, "self": with_itself, "knee": knee}
     if len(sys.argv) < 2 or not set(sys.argv[2:]) <= set(parts):
         sys.exit(__doc__)
     for name in sys.argv[2:] or parts:

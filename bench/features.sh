@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# What each feature of the crate `gridkv` adds to a program that embeds it: crates, bytes of the stripped program,
-# and processor time of the first build.
+# Measures what each feature of the `gridkv` crate adds to a binary that embeds it: crates, stripped size, and CPU time
+# of the first build.
 #
 #   bench/features.sh [FEATURE..]    measures these, or all
 #   bench/features.sh --check        verifies the crate counts in engine/docs/embedding.md
@@ -16,7 +16,7 @@ cd "$place"
 features=(embedded lsm node tls quic glommio scripts otlp all)
 [ $# = 0 ] || [ "$1" = --check ] || features=("$@")
 for feature in "${features[@]}"; do
-    # Cargo drops from it what a row does not need.
+    # Cargo prunes the entries that this feature does not need.
     cp "$root/Cargo.lock" .
     cat >Cargo.toml <<END
 [package]
@@ -28,7 +28,7 @@ gridkv = { path = "$root/engine", default-features = false, features = ["$featur
 strip = true
 [workspace]
 END
-    # The program itself is not counted.
+    # The embedding crate itself is not counted.
     crates=$(($(cargo tree --quiet --edges normal --prefix none | awk '{ print $1 }' | sort -u | wc -l) - 1))
     if [ "${1:-}" = --check ]; then
         grep -q "^| \`$feature\` | $crates |" "$root/engine/docs/embedding.md" || {

@@ -4,18 +4,16 @@
     bench/resident.py GRIDKV [WORKLOAD...] [-- OPTION...]
 
 Each workload runs against a fresh node with `--max-memory 128MiB --eviction lru` on one core; the options replace these. The
-ratio is (peak - idle) / limit, where peak is VmHWM. Set PORT to choose the first port, and LIMIT_MIB for another limit.
+ratio is (peak - idle) / limit, where peak is VmHWM. Set LIMIT_MIB for another limit.
 """
 import os
-import pathlib
 import random
-import socket
-import subprocess
 import sys
 import tempfile
 import time
 
-MIB = 1 << 20
+from harness import MIB, Server, encode, gridkv
+
 LIMIT = int(os.environ.get("LIMIT_MIB", 128)) * MIB
 BYTES = b"v" * (4 * MIB)
 
@@ -47,15 +45,11 @@ WORKLOADS = {
 }
 
 
-def encode(words):
-    return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
-
-
 def send(connection, replies, requests):
     """Pipelines about 256 KiB at a time. Every reply is one line."""
     batch, size = [], 0
     for request in requests:
-        batch.append(encode(request))
+        batch.append(encode(*request))
         size += len(batch[-1])
         if size > MIB // 4:
             connection.sendall(b"".join(batch))
@@ -64,52 +58,23 @@ def send(connection, replies, requests):
             batch, size = [], 0
 
 
-def status(process, name):
-    lines = pathlib.Path(f"/proc/{process.pid}/status").read_text().splitlines()
-    return next(int(line.split()[1]) * 1024 for line in lines if line.startswith(name))
-
-
-def cpu_seconds(process):
-    fields = pathlib.Path(f"/proc/{process.pid}/stat").read_text().split()
-    return (int(fields[13]) + int(fields[14])) / os.sysconf("SC_CLK_TCK")
-
-
-def connect(port):
-    for _ in range(300):
-        try:
-            return socket.create_connection(("127.0.0.1", port))
-        except OSError:
-            time.sleep(0.1)
-    sys.exit("the node did not start")
-
-
-def measure(program, name, options):
+def measure(binary, name, options):
     random.seed(1)
-    # The listener of a killed node can outlive it for a moment.
-    port = int(os.environ.get("PORT", 7391)) + list(WORKLOADS).index(name)
-    common = ["--listen", f"127.0.0.1:{port}", "--admin", "off", "--max-memory", str(LIMIT)]
-    with tempfile.TemporaryDirectory() as directory:
-        process = subprocess.Popen([program, *common, *options], cwd=directory, stderr=subprocess.DEVNULL)
-        try:
-            connection = connect(port)
-            replies = connection.makefile("rb")
-            time.sleep(1)
-            idle = status(process, "VmRSS")
-            send(connection, replies, WORKLOADS[name]())
-            time.sleep(1.5)
-            connection.sendall(encode([b"INFO", b"memory"]))
-            info = replies.read(int(replies.readline()[1:])).decode()
-            used = int(info.split("used_memory:")[1].split()[0])
-            peak, rest, cpu = status(process, "VmHWM"), status(process, "VmRSS"), cpu_seconds(process)
-        finally:
-            process.kill()
-            process.wait()
-    sizes = " | ".join(f"{it / MIB:.0f}" for it in (idle, peak, rest, used))
-    print(f"| {name} | {sizes} | {(peak - idle) / LIMIT:.2f} | {cpu:.1f} |", flush=True)
+    command = gridkv(binary, "--max-memory", str(LIMIT), *options)
+    with tempfile.TemporaryDirectory() as directory, Server(command, directory) as server, server.connect() as connection:
+        time.sleep(1)
+        idle, replies = server.memory("VmRSS"), connection.makefile("rb")
+        send(connection, replies, WORKLOADS[name]())
+        time.sleep(1.5)
+        connection.sendall(encode("INFO", "memory"))
+        used = int(replies.read(int(replies.readline()[1:])).split(b"used_memory:")[1].split()[0])
+        peak = server.memory("VmHWM")
+        sizes = " | ".join(f"{it / MIB:.0f}" for it in (idle, peak, server.memory("VmRSS"), used))
+        print(f"| {name} | {sizes} | {(peak - idle) / LIMIT:.2f} | {server.cpu_us() / 1e6:.1f} |", flush=True)
 
 
-if __name__ == "__main__":
-    words = sys.argv[2:] + ([] if "--" in sys.argv else "-- --storage memory --cores 1 --eviction lru".split())
-    print("| workload | idle, MiB | peak | at rest | `used_memory` | ratio | CPU, s |\n|---|---:|---:|---:|---:|---:|---:|")
-    for workload in words[:words.index("--")] or WORKLOADS:
-        measure(os.path.abspath(sys.argv[1]), workload, words[words.index("--") + 1:])
+words = sys.argv[2:] + ([] if "--" in sys.argv else "-- --storage memory --cores 1 --eviction lru".split())
+binary = os.path.abspath(sys.argv[1]) if sys.argv[1:] else sys.exit(__doc__)
+print("| workload | idle, MiB | peak | at rest | `used_memory` | ratio | CPU, s |\n|---|---:|---:|---:|---:|---:|---:|")
+for workload in words[:words.index("--")] or WORKLOADS:
+    measure(binary, workload, words[words.index("--") + 1:])

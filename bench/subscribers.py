@@ -4,16 +4,14 @@
     bench/subscribers.py GRIDKV [SCENARIO...]
 
 Each scenario floods the channel `busy` of a fresh one-core node, while another client publishes to `quiet` every 5 ms. It
-reports the longest time from that PUBLISH to its delivery. Set PORT to choose the first port.
+reports the longest time from that PUBLISH to its delivery.
 """
-import os
 import select
-import subprocess
 import sys
 import threading
 import time
 
-from resident import MIB, connect, cpu_seconds, encode, status
+from harness import MIB, Server, encode, gridkv
 
 SCRIPT = b"return redis.call('PUBLISH', 'busy', string.rep('x', 1000000))"
 # Subscribers, their subscription, the bytes that each reads per 10 ms, the flooding request, and its count.
@@ -26,9 +24,9 @@ SCENARIOS = {
 }
 
 
-def subscribe(port, request):
-    connection = connect(port)
-    connection.sendall(encode(request.split()))
+def subscribe(server, request):
+    connection = server.connect()
+    connection.sendall(encode(*request.split()))
     connection.recv(1_000)
     return connection
 
@@ -48,9 +46,9 @@ def read(connections, step, done):
                 waiting.unregister(number)
 
 
-def flood(port, request, count, done):
-    connection = connect(port)
-    threading.Thread(target=connection.sendall, args=(encode(request) * count,), daemon=True).start()
+def flood(server, request, count, done):
+    connection = server.connect()
+    threading.Thread(target=connection.sendall, args=(encode(*request) * count,), daemon=True).start()
     replies = connection.makefile("rb")
     for _ in range(count):
         replies.readline()
@@ -58,13 +56,13 @@ def flood(port, request, count, done):
     done.set()
 
 
-def longest_delay(port, done):
+def longest_delay(server, done):
     """In milliseconds, or a note."""
-    subscriber, publisher, longest = subscribe(port, b"SUBSCRIBE quiet"), connect(port), 0
+    subscriber, publisher, longest = subscribe(server, b"SUBSCRIBE quiet"), server.connect(), 0
     subscriber.settimeout(20)
     while not done.wait(0.005):
         start = time.monotonic()
-        publisher.sendall(encode([b"PUBLISH", b"quiet", b"m"]))
+        publisher.sendall(encode("PUBLISH", "quiet", "m"))
         try:
             if not subscriber.recv(1_000).startswith(b"*3"):
                 return "disconnected"
@@ -75,30 +73,22 @@ def longest_delay(port, done):
     return f"{longest * 1_000:,.0f}"
 
 
-def measure(program, name):
-    count, subscription, step, request, request_count = SCENARIOS[name]
-    port, done = int(os.environ.get("PORT", 7391)) + list(SCENARIOS).index(name), threading.Event()
-    options = f"--storage memory --cores 1 --admin off --listen 127.0.0.1:{port}".split()
-    process = subprocess.Popen([program, *options], stderr=subprocess.DEVNULL)
-    try:
-        subscribers = [subscribe(port, subscription) for _ in range(count)]
-        idle = status(process, "VmRSS")
-        threading.Thread(target=read, args=(subscribers, step, done), daemon=True).start()
-        threading.Timer(0.2, flood, (port, request, request_count, done)).start()
-        delay = longest_delay(port, done)
-        asking = connect(port)
-        asking.sendall(encode([b"PUBSUB", b"NUMSUB", b"busy"] if subscription.startswith(b"S") else [b"PUBLISH", b"busy", b"m"]))
-        left = int(asking.recv(1_000).split(b":")[-1])
-        print(f"| {name} | {delay} | {left} of {count} | {(status(process, 'VmHWM') - idle) / MIB:,.0f} | {cpu_seconds(process):.1f} |", flush=True)
-    finally:
-        done.set()
-        process.kill()
-        process.wait()
+def measure(server, name):
+    (count, subscription, step, request, request_count), done = SCENARIOS[name], threading.Event()
+    subscribers = [subscribe(server, subscription) for _ in range(count)]
+    idle = server.memory("VmRSS")
+    threading.Thread(target=read, args=(subscribers, step, done), daemon=True).start()
+    threading.Timer(0.2, flood, (server, request, request_count, done)).start()
+    delay, client = longest_delay(server, done), server.connect()
+    done.set()
+    client.sendall(encode("PUBSUB", "NUMSUB", "busy") if subscription.startswith(b"S") else encode("PUBLISH", "busy", "m"))
+    left, growth = int(client.recv(1_000).split(b":")[-1]), (server.memory("VmHWM") - idle) / MIB
+    print(f"| {name} | {delay} | {left} of {count} | {growth:,.0f} | {server.cpu_us() / 1e6:.1f} |", flush=True)
 
 
-if __name__ == "__main__":
-    # Killing the node ends the threads of a scenario with errors.
-    threading.excepthook = lambda _: None
-    print("| scenario | longest delay, ms | still subscribed | peak above idle, MiB | CPU, s |\n|---|---:|---:|---:|---:|")
-    for scenario in sys.argv[2:] or SCENARIOS:
-        measure(sys.argv[1], scenario)
+binary = sys.argv[1] if sys.argv[1:] else sys.exit(__doc__)
+threading.excepthook = lambda _: None  # Stopping the node makes the threads of a scenario fail.
+print("| scenario | longest delay, ms | still subscribed | peak above idle, MiB | CPU, s |\n|---|---:|---:|---:|---:|")
+for scenario in sys.argv[2:] or SCENARIOS:
+    with Server(gridkv(binary, "--storage", "memory", "--cores", "1")) as node:
+        measure(node, scenario)

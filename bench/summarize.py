@@ -1,26 +1,23 @@
 #!/usr/bin/env python3
-"""Puts the comparisons of a report of bench/results.sh into bench/RESULTS.md, and draws the plot of README.
-
-    bench/summarize.py REPORT
-"""
+"""Updates bench/RESULTS.md and the README chart from a report of scenarios/peers.toml. Usage: bench/summarize.py REPORT"""
 import pathlib
 import re
 import sys
 
 HERE = pathlib.Path(__file__).parent
 
-# Sections and measurements of the report, with what the plot calls them.
-ROWS = [
-    ("In memory, beside Valkey", "GET, 50 connections, pipeline 1", "GET"),
-    ("In memory, beside Valkey", "SET, 50 connections, pipeline 1", "SET"),
-    ("In memory, beside Valkey", "GET, 50 connections, pipeline 16", "GET, pipeline 16"),
-    ("In memory, beside Valkey", "SET, 50 connections, pipeline 16", "SET, pipeline 16"),
-    ("On disk, beside Valkey with appendfsync always", "SET, 50 connections, pipeline 1", "SET, durable"),
-    ("On disk, beside Valkey with appendfsync always", "SET, 50 connections, pipeline 16", "SET, durable, pipeline 16"),
-    ("Three copies, beside Valkey with replicas and beside etcd",
-     "Writes of two of three copies: GridKV at quorum, Valkey with WAIT 1", "SET, 2 of 3 replicas"),
-]
-COLOURS = {  # text, quiet text, lines, bars: contrast above 4.5 on white and on GitHub's dark grey
+# The titles of the comparisons in the chart, with their labels.
+MEMORY, DISK = "In memory, compared with Valkey", "On disk, compared with Valkey with appendfsync always"
+ROWS = {
+    f"{MEMORY}: GET, 50 connections, pipeline 1": "GET",
+    f"{MEMORY}: SET, 50 connections, pipeline 1": "SET",
+    f"{MEMORY}: GET, 50 connections, pipeline 16": "GET, pipeline 16",
+    f"{MEMORY}: SET, 50 connections, pipeline 16": "SET, pipeline 16",
+    f"{DISK}: SET, 50 connections, pipeline 1": "durable SET",
+    f"{DISK}: SET, 50 connections, pipeline 16": "durable SET, pipeline 16",
+    "Three replicas, compared with replicated Valkey: SET at quorum and with WAIT 1": "quorum SET, three nodes",
+}
+COLOURS = {  # text, muted text, lines, bars: contrast above 4.5 on white and on GitHub's dark grey
     "light": ("#1f2328", "#59636e", "#d1d9e0", "#0969da"),
     "dark": ("#f0f6fc", "#9198a1", "#3d444d", "#4493f8"),
 }
@@ -28,33 +25,19 @@ LEFT, RIGHT, TOP, STEP, WIDTH = 210, 60, 50, 28, 760
 
 
 def ratio(part, name):
-    """A ratio in the table of a comparison, and the ends of its interval."""
-    return re.search(rf"\| {name} \|.*\| ([\d.]+) \| ([\d.]+) to ([\d.]+) \|", part).groups()
+    """A ratio from the table of a comparison, and the bounds of its confidence interval."""
+    found = re.search(rf"\| {name} \|.*\| ([\d.,]+) \| ([\d.,]+) to ([\d.,]+) \|", part)
+    return [it.replace(",", "") for it in found.groups()] if found else ["nan"] * 3
 
 
-def summary(text):
-    """The head of a report, and a row for each comparison."""
-    head, *sections = text.split("\n## ")
-    rows = ["| GridKV / peer | requests a second | processor time a request | p99 |", "|---|---|---|---|"]
-    for section in sections:
-        compared = [part for part in section.split("\n### ")[1:] if "| ratio |" in part]
-        rows += [f"| **{section.splitlines()[0]}** | | | |"] * bool(compared)
-        for part in compared:
-            cells = ["{} ({} to {})".format(*ratio(part, name)) for name in ("rate", "CPU", "p99")]
-            rows.append(f"| {part.splitlines()[0]} | {' | '.join(cells)} |")
-    return "\n".join([head, *rows, ""])
-
-
-def figures(text):
-    """For each row, the ratio of requests per CPU second to those of Valkey, with its confidence interval."""
-    date = re.search(r"Written by `bench/results.sh` on (\S+),", text)[1]
-    version = re.search(r"Peers: Valkey (\S+),", text)[1]
-    found = []
-    for section, title, name in ROWS:
-        part = text.split(f"\n## {section}\n", 1)[1].split(f"\n### {title}\n", 1)[1].split("\n### ", 1)[0]
-        mean, low, high = map(float, ratio(part, "CPU"))
-        found.append((name, 1 / mean, 1 / high, 1 / low))
-    return date, version, found
+def summary(parts, host, date, peers):
+    rows, last_group = ["| GridKV / peer | throughput | CPU time per request | p99 |", "|---|---|---|---|"], None
+    for title, part in parts.items():
+        group, name = title.split(": ", 1)
+        cells = ["{} ({} to {})".format(*ratio(part, metric)) for metric in ("rate", "CPU", "p99")]
+        rows += [f"| **{group}** | | | |"] * (group != last_group) + [f"| {name} | {' | '.join(cells)} |"]
+        last_group = group
+    return "\n".join([f"Measured on {date}. Machine: {host}.", f"Peers: {', '.join(peers)}.", "", *rows, ""])
 
 
 def draw(colours, date, version, found):
@@ -67,7 +50,7 @@ def draw(colours, date, version, found):
         f'font-family="system-ui, sans-serif" font-size="13" role="img">',
         "<title>Requests per CPU second, compared with Valkey</title>",
         f'<text x="0" y="16" fill="{text}" font-size="15" font-weight="600">Requests per CPU second, '
-        f"Valkey {version} = 1</text>",
+        f"{version} = 1</text>",
     ]
     for index, (name, ratio, low, high) in enumerate(found):
         y = TOP + STEP * index
@@ -81,16 +64,21 @@ def draw(colours, date, version, found):
     parts += [
         f'<path d="M{x(1)} {TOP - 12}V{bottom}" stroke="{line}" stroke-width="2" stroke-dasharray="4 3"/>',
         f'<text x="{x(1)}" y="{TOP - 17}" text-anchor="middle" fill="{quiet}">Valkey</text>',
-        f'<text x="0" y="{bottom + 18}" fill="{quiet}" font-size="12">One core each, 50 connections, 64 B values, alternating runs on one '
-        f"machine, {date}. Thin lines: 99 % confidence intervals.</text>",
+        f'<text x="0" y="{bottom + 18}" fill="{quiet}" font-size="12">One core each, 50 connections, values of 64 B, interleaved on one '
+        f"machine, {date}. Thin lines: 99 % intervals.</text>",
         "</svg>",
     ]
     return "\n".join(parts) + "\n"
 
 
 report = pathlib.Path(sys.argv[1] if len(sys.argv) == 2 else sys.exit(__doc__)).read_text()
+parts = {part.splitlines()[0]: part for part in re.split(r"(?m)^### ", report) if "| ratio |" in part}
+host, date = re.search(r"- host: (.*), load average .* at (\S+)T", report).groups()
+peers = list(dict.fromkeys(re.findall(r"\| GridKV \| (.*?) \| ratio", report)))
+# Requests per CPU second are the inverse of CPU time per request, which also swaps the bounds.
+inverses = [(name, *(1 / float(ratio(parts[title], "CPU")[at]) for at in (0, 2, 1))) for title, name in ROWS.items()]
 page = HERE / "RESULTS.md"
 between_marks = r"(?s)(?<=<!-- measured: begin -->\n).*(?=<!-- measured: end -->)"
-page.write_text(re.sub(between_marks, lambda _: summary(report), page.read_text()))
+page.write_text(re.sub(between_marks, lambda _: summary(parts, host, date, peers), page.read_text()))
 for name, colours in COLOURS.items():
-    (HERE / f"beside-valkey-{name}.svg").write_text(draw(colours, *figures(report)))
+    (HERE / f"beside-valkey-{name}.svg").write_text(draw(colours, date, peers[0], inverses))

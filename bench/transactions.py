@@ -1,21 +1,19 @@
 #!/usr/bin/env python3
-"""What transactions, reads of several keys and scripts cost, beside Valkey or Redis.
+"""Server CPU time of transactions, multi-key reads and scripts, compared with Valkey or Redis.
 
-    bench/transactions.py DIR GRIDKV PEER     # a directory on the disk to measure, and two programs
+    bench/transactions.py DIR GRIDKV PEER     # a directory on the disk under test, and two binaries
 
-The servers take turns. Processor time is that of all their threads, in microseconds for one transaction or call: medians
-of five rounds, and in brackets the median of the ratios to the peer. Then two large transactions are timed.
+Results are microseconds per transaction or call: medians of five interleaved rounds, with the median ratio to the peer
+in parentheses. Large transactions are then timed.
 """
-import contextlib
 import hashlib
 import os
-import pathlib
-import socket
-import subprocess
 import sys
 import tempfile
 import time
 from statistics import median
+
+from harness import Server, bulk, encode, expect, gridkv, peer
 
 ROUNDS, SECONDS, KEY_COUNT = 5, 0.5, 20_000
 RELEASE = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) else return 0 end"
@@ -25,15 +23,7 @@ return count <= tonumber(ARGV[2]) and 1 or 0"""
 VALUE, OK, QUEUED = "v" * 64, b"+OK\r\n", b"+QUEUED\r\n"
 
 
-def bulk(word):
-    return f"${len(str(word))}\r\n{word}\r\n".encode()
-
-
-def encode(*words):
-    return b"*%d\r\n" % len(words) + b"".join(map(bulk, words))
-
-
-# An exchange is a request with the reply that it must get.
+# An exchange is a request and its expected reply.
 def pipeline(exchanges):
     return tuple(map(b"".join, zip(*exchanges)))
 
@@ -56,7 +46,7 @@ def ten_keys(number):
 
 
 WORKLOADS = {
-    # The floor: what any request costs, with its way to the core of its key.
+    # The baseline, which includes forwarding to the core that owns the key.
     "one GET": lambda n: (encode("GET", ten_keys(n)[0]), bulk(VALUE)),
     "MULTI of 10 SETs": lambda n: multi([(encode("SET", key, VALUE), OK) for key in ten_keys(n)]),
     "MGET of 10 keys": lambda n: (encode("MGET", *ten_keys(n)), b"*10\r\n" + bulk(VALUE) * 10),
@@ -66,38 +56,9 @@ WORKLOADS = {
 }
 
 
-def expect(connection, reply):
-    while reply:
-        found = connection.recv(len(reply))
-        if not found or not reply.startswith(found):
-            sys.exit(f"expected {reply[:80]}, found {found[:80]}")
-        reply = reply[len(found):]
-
-
-class Server(contextlib.AbstractContextManager):
-    def __init__(self, command):
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.address = free.getsockname()
-        words = [word.replace("{port}", str(self.address[1])) for word in command]
-        self.process = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        while self.process.poll() is None:
-            with contextlib.suppress(OSError), socket.create_connection(self.address) as connection:
-                connection.sendall(encode("DBSIZE"))
-                if connection.recv(64).startswith(b":"):
-                    return
-            time.sleep(0.05)
-        sys.exit(f"{' '.join(words)} has ended")
-
-    def __exit__(self, *_):
-        self.process.terminate()
-        self.process.wait()
-
-    def cpu_us(self):
-        threads = pathlib.Path(f"/proc/{self.process.pid}/task").glob("*/schedstat")
-        return sum(int(it.read_text().split()[0]) for it in threads) / 1e3
-
+class TimedServer(Server):
     def milliseconds(self, exchange):
-        with socket.create_connection(self.address) as connection:
+        with self.connect() as connection:
             began = time.monotonic()
             connection.sendall(exchange[0])
             expect(connection, exchange[1])
@@ -108,7 +69,7 @@ class Server(contextlib.AbstractContextManager):
         self.milliseconds(pipeline([(encode("SCRIPT", "LOAD", it), bulk(digest(it))) for it in (RELEASE, LIMIT)]))
 
     def cost(self, exchanges, connection_count):
-        connections = [socket.create_connection(self.address) for _ in range(connection_count)]
+        connections = [self.connect() for _ in range(connection_count)]
         done, before, end = 0, self.cpu_us(), time.monotonic() + SECONDS
         while time.monotonic() < end:
             for at, connection in enumerate(connections, done):
@@ -119,9 +80,9 @@ class Server(contextlib.AbstractContextManager):
         return (self.cpu_us() - before) / done
 
 
-def compare(gridkv, peer):
-    memory = gridkv + ["--storage", "memory", "--cpus"]
-    with Server(peer) as other, Server(memory + ["0"]) as one, Server(memory + ["0,1"]) as two:
+def compare(node, peer_command):
+    memory = node + ["--storage", "memory", "--cpus"]
+    with TimedServer(peer_command) as other, TimedServer(memory + ["0"]) as one, TimedServer(memory + ["0,1"]) as two:
         servers, cpus = (other, one, two), os.sched_getaffinity(0)
         os.sched_setaffinity(0, {1})
         for server in servers:
@@ -140,23 +101,21 @@ def compare(gridkv, peer):
         os.sched_setaffinity(0, cpus)
 
 
-def read_from_disk(gridkv):
-    with Server(gridkv) as server:
+def read_from_disk(node):
+    with TimedServer(node) as server:
         server.load()
     gets, times = [(encode("GET", f"key:{n}"), bulk(VALUE)) for n in range(0, KEY_COUNT, 10)], {pipeline: [], multi: []}
     for _ in range(ROUNDS):
         for shape, taken in times.items():
-            # After a start no record is in memory.
-            with Server(gridkv) as server:
+            # No record is in memory after a restart.
+            with TimedServer(node) as server:
                 taken.append(server.milliseconds(shape(gets)))
     print(f"{len(gets)} GETs from disk:", ", ".join(f"{it.__name__} {median(times[it]):.0f} ms" for it in times))
 
 
-if __name__ == "__main__":
-    directory, program, peer_program = sys.argv[1:] if len(sys.argv) == 4 else sys.exit(__doc__)
-    node = [program, "--listen", "127.0.0.1:{port}", "--admin", "off"]
-    compare(node, ["taskset", "-c", "0", peer_program, "--port", "{port}", "--save", ""])
-    for cores in "12":
-        with tempfile.TemporaryDirectory(dir=directory) as data:
-            print(f"--cores {cores}:", end=" ")
-            read_from_disk(node + ["--data", data, "--cores", cores])
+directory, binary, peer_binary = sys.argv[1:] if len(sys.argv) == 4 else sys.exit(__doc__)
+compare(gridkv(binary), peer(peer_binary))
+for cores in "12":
+    with tempfile.TemporaryDirectory(dir=directory) as data:
+        print(f"--cores {cores}:", end=" ")
+        read_from_disk(gridkv(binary, "--data", data, "--cores", cores))

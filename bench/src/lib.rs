@@ -21,6 +21,7 @@
 //! | [`report`] | text, JSON and HTML reports |
 //! | [`responder`] | a no-op server for measuring the load generator itself |
 //! | [`sweep`] | parameter sweeps and capacity measurements |
+//! | `scenario` | scenario files, which combine the other commands |
 //! | [`transport`] | benchmarks of the inter-node transports |
 //!
 //! # Invariants
@@ -47,6 +48,7 @@ pub mod record;
 pub mod report;
 pub mod responder;
 pub mod rounds;
+mod scenario;
 pub mod server;
 pub mod statistics;
 pub mod summary;
@@ -120,6 +122,7 @@ pub fn execute(command: Command, argv: &[String]) -> Result<(), ExitError> {
             publish_and_check(&it.output, &Plan::of_sweep(&it)?.run(line)?, is_ratio)
         }
         Command::Cluster(it) => publish_and_check(&it.output, &load_cluster(&it, line)?, is_ratio),
+        Command::Scenario(it) => Ok(scenario::run(&it)?),
         Command::Respond(it) => Ok(respond(&it)?),
         Command::Transport(it) => Ok(transport::run(&it)?),
         Command::Agent(it) => Ok(serve_as_agent(&it)?),

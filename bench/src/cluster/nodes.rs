@@ -130,7 +130,7 @@ impl Nodes {
     }
 
     /// Returns the nodes' admin addresses, which report readiness.
-    pub(super) fn admin_addresses(&self) -> Vec<SocketAddr> {
+    pub(crate) fn admin_addresses(&self) -> Vec<SocketAddr> {
         self.nodes.iter().map(|it| (it.address, ADMIN_PORT).into()).collect()
     }
 

@@ -5,6 +5,7 @@ mod cluster;
 mod measure;
 mod output;
 mod respond;
+mod scenario;
 mod search;
 mod server;
 mod sweep;
@@ -22,6 +23,7 @@ pub use cluster::{Arguments, ClusterOptions};
 pub use measure::{CallStyle, CpuList, EngineOptions, EngineSetting, MeasureOptions};
 pub use output::OutputOptions;
 pub use respond::{AgentOptions, RespondOptions};
+pub use scenario::ScenarioOptions;
 pub use search::{KneeOption, SearchOptions};
 pub use server::ServerOptions;
 pub use sweep::SweepOptions;
@@ -58,6 +60,8 @@ pub enum Command {
     Compare(CompareOptions),
     /// Start a local cluster, inject faults under load, and report their effects.
     Cluster(ClusterOptions),
+    /// Run the steps of a scenario file: servers, clusters and a matrix of benchmarks.
+    Scenario(ScenarioOptions),
     /// Run a no-op RESP server, to measure the limits and accuracy of the load generator.
     Respond(RespondOptions),
     /// Measure one target over the values of one or two parameters (knobs), and report the best
@@ -80,7 +84,7 @@ impl Command {
             Self::Compare(it) => Some((&mut it.measure, &it.output)),
             Self::Cluster(it) => Some((&mut it.measure, &it.output)),
             Self::Sweep(it) => Some((&mut it.measure, &it.output)),
-            Self::Respond(_) | Self::Transport(_) | Self::Agent(_) => None,
+            Self::Scenario(_) | Self::Respond(_) | Self::Transport(_) | Self::Agent(_) => None,
         }
     }
 

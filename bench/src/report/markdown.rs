@@ -1,5 +1,4 @@
-//! Renders a page as a Markdown section without plots or detail tables, as used by
-//! `bench/results.sh`.
+//! Renders a page as a Markdown section without plots or detail tables.
 
 use super::html::{NoteKind, Page, Section, Table};
 

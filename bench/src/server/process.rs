@@ -79,6 +79,18 @@ impl Process {
         &self.command
     }
 
+    /// Returns the process ID.
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Returns the process's output so far.
+    #[must_use]
+    pub fn output(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.output).unwrap_or_default()).into_owned()
+    }
+
     /// Returns the exit status if the process has exited.
     pub fn status(&mut self) -> Option<ExitStatus> {
         if self.status.is_none() {

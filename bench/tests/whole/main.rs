@@ -7,5 +7,6 @@ mod bad_input;
 mod program;
 mod report_in_browser;
 mod responder;
+mod scenarios;
 mod started_servers;
 mod sweeps;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 const PORT: &str = "RESPONDER_PORT";
 const MANNER: &str = "RESPONDER_MANNER";
-const MARK: &str = "RESPONDER_MARK";
+pub(crate) const MARK: &str = "RESPONDER_MARK";
 
 /// Returns a command line that starts a responder. `mark` distinguishes it from those of other
 /// tests.

@@ -1,0 +1,140 @@
+//! The scenario file format: variables, matrices, sections and steps.
+
+use std::collections::BTreeMap;
+
+use serde::Deserialize;
+use toml::Value;
+
+use crate::server::Values;
+
+/// Maximum depth of variables that refer to other variables. It bounds a cycle.
+const NESTING_MAX: usize = 16;
+
+/// Lists of values by variable name. A section or step runs once for each combination.
+pub(super) type Matrix = BTreeMap<String, Vec<Value>>;
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Scenario {
+    #[serde(default)]
+    pub(super) variables: BTreeMap<String, Value>,
+    #[serde(rename = "section")]
+    pub(super) sections: Vec<Section>,
+}
+
+/// Steps that share processes and a directory.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Section {
+    pub(super) name: String,
+    #[serde(default)]
+    pub(super) matrix: Matrix,
+    #[serde(rename = "step")]
+    pub(super) steps: Vec<Step>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Step {
+    /// Only a step with a title prints its output.
+    pub(super) title: Option<String>,
+    /// The name by which later steps refer to the process or cluster that this step starts.
+    pub(super) name: Option<String>,
+    #[serde(default)]
+    pub(super) matrix: Matrix,
+    /// All other keys. A valid step has exactly one.
+    #[serde(flatten)]
+    pub(super) action: BTreeMap<Action, String>,
+}
+
+/// What a step does with its text.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Action {
+    /// Runs a `gridkv-bench` subcommand.
+    Bench,
+    /// Runs a shell command.
+    Shell,
+    /// Repeats a shell command until it succeeds.
+    Until,
+    /// Starts a background process.
+    Start,
+    /// Starts a cluster, given the options of the `cluster` subcommand, and waits until it is ready.
+    Cluster,
+    /// Waits for a background process to exit.
+    Wait,
+    /// Kills a background process.
+    Kill,
+}
+
+impl Scenario {
+    /// Replaces the variable and all matrix lists called `name`. A value that is the `name` of a
+    /// table in such a list selects that table.
+    pub(super) fn set(&mut self, name: &str, text: &str) -> Result<(), String> {
+        let variable = self.variables.get_mut(name).map(|it| *it = text.into());
+        let mut is_known = variable.is_some();
+        let matrices = self.sections.iter_mut().flat_map(|section| {
+            section.steps.iter_mut().map(|it| &mut it.matrix).chain([&mut section.matrix])
+        });
+        for list in matrices.filter_map(|it| it.get_mut(name)) {
+            let select = |word: &str| {
+                let table =
+                    list.iter().find(|it| it.get("name").is_some_and(|it| plain(it) == word));
+                table.cloned().unwrap_or_else(|| word.into())
+            };
+            *list = text.split(',').map(select).collect();
+            is_known = true;
+        }
+        is_known.then_some(()).ok_or_else(|| format!("--set {name}: no such variable or matrix"))
+    }
+}
+
+/// Defines the variable `name`. A table defines `name.KEY` for each of its keys.
+pub(super) fn define(values: &mut Values, name: &str, value: &Value) {
+    match value {
+        Value::Table(table) => {
+            table.iter().for_each(|(key, it)| define(values, &format!("{name}.{key}"), it));
+        }
+        _ => drop(values.insert(name.to_owned(), plain(value))),
+    }
+}
+
+fn plain(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+/// Returns the variables of each combination. The alphabetically last name varies fastest.
+pub(super) fn combinations(matrix: &Matrix) -> Result<Vec<Values>, String> {
+    let mut combinations = vec![Values::new()];
+    for (name, list) in matrix {
+        if list.is_empty() {
+            return Err(format!("matrix.{name} has no values"));
+        }
+        let extended = combinations.iter().flat_map(|values| {
+            list.iter().map(|value| {
+                let mut values = values.clone();
+                define(&mut values, name, value);
+                values
+            })
+        });
+        combinations = extended.collect();
+    }
+    Ok(combinations)
+}
+
+/// Replaces each `${name}` in `text` with its value, which may itself contain variables.
+pub(super) fn expand(text: &str, values: &Values) -> Result<String, String> {
+    let mut text = text.to_owned();
+    for _ in 0..NESTING_MAX {
+        let Some((head, tail)) = text.split_once("${") else { return Ok(text) };
+        let mut expanded = head.to_owned();
+        for part in tail.split("${") {
+            let (name, rest) = part.split_once('}').ok_or("`${` has no closing `}`")?;
+            expanded += values.get(name).ok_or_else(|| {
+                format!("the variable `{name}` is not defined: add it to [variables]")
+            })?;
+            expanded += rest;
+        }
+        text = expanded;
+    }
+    Err(format!("variables are nested more than {NESTING_MAX} deep: does one refer to itself?"))
+}
