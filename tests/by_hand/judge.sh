@@ -3,7 +3,7 @@
 #
 #   tests/by_hand/judge.sh HISTORY.edn ...
 #
-# `sim --seed SEED --histories DIR` writes such files, and `tests/by_hand/faults.py order` writes them for real nodes.
+# `sim --seed SEED --histories DIR` writes such files, and `soak --histories --out DIR` writes them for real nodes.
 # tests/sim/src/edn.rs describes the format. Each history must be linearizable. To test the checker itself, one read in
 # each history is then corrupted, and the result must not be linearizable.
 set -euo pipefail

@@ -28,6 +28,8 @@ pub(super) struct Notes {
     pub(super) round: u64,
     /// Set when the clients should stop.
     pub(super) is_closing: bool,
+    /// Set while a disk has failed. Its node then rejects writes, and may stop a core.
+    pub(super) has_failed_disk: bool,
     pub(super) failure: Option<String>,
     /// Incremented at the start and at the end of each membership change. It is odd while a node
     /// may not replicate every key.
@@ -53,6 +55,7 @@ impl Board {
         let notes = Notes {
             round: 0,
             is_closing: false,
+            has_failed_disk: false,
             failure: None,
             moves: 0,
             counters: Default::default(),
@@ -88,7 +91,10 @@ impl Board {
     ) -> Result<CallOutcome, String> {
         let bytes: Vec<u8> = commands.iter().flat_map(|words| encode(words)).collect();
         let asked_at = Instant::now();
-        let outcome = caller.ask_all(&bytes, commands.len());
+        let outcome = match caller.ask_all(&bytes, commands.len()) {
+            CallOutcome::Unknown(why) if self.is_disk_failure(&why) => CallOutcome::Refused(why),
+            outcome => outcome,
+        };
         let code = match &outcome {
             CallOutcome::Value(_) => {
                 let micros = u64::try_from(asked_at.elapsed().as_micros()).unwrap_or(u64::MAX);
@@ -109,6 +115,11 @@ impl Board {
         };
         *self.notes().failed.entry(code.to_owned()).or_default() += 1;
         Ok(outcome)
+    }
+
+    /// Returns true if a failed disk explains this error. Such a request must have had no effect.
+    fn is_disk_failure(&self, error: &str) -> bool {
+        self.notes().has_failed_disk && ["MISCONF", "ERR"].iter().any(|it| error.starts_with(it))
     }
 
     /// Records that a writer received a successful reply.

@@ -1,5 +1,5 @@
-//! A small file system for one node that can be filled and frozen. It requires loop devices,
-//! e2fsprogs and root privileges.
+//! A small file system for one node that can be filled, frozen and shut down. It requires loop
+//! devices, e2fsprogs, Perl and root privileges.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -27,9 +27,8 @@ impl Disk {
         let image = directory.with_extension("image");
         let sized = File::create(&image).and_then(|file| file.set_len(IMAGE_BYTES));
         sized.map_err(|error| format!("{}: {error}", image.display()))?;
-        let image = image.to_string_lossy();
-        tool(&["mkfs.ext4", "-q", "-m", "0", &image])?;
-        tool(&["mount", "-o", "loop", &image, &directory.to_string_lossy()])?;
+        tool(&["mkfs.ext4", "-q", "-m", "0", &image.to_string_lossy()])?;
+        mount_image(directory)?;
         Ok(Self(directory.to_owned()))
     }
 
@@ -53,9 +52,38 @@ impl Disk {
         std::fs::remove_file(self.0.join("filler")).map_err(|error| format!("the filler: {error}"))
     }
 
+    /// Shuts the file system down: all further I/O fails, and data that is not yet on disk is lost.
+    pub(super) fn shut_down(&self) -> Result<(), String> {
+        // `EXT4_IOC_SHUTDOWN` without a journal flush. This crate forbids unsafe code, so Perl makes
+        // the call.
+        let script = "open(D, '<', shift) && ioctl(D, 0x8004587D, $f = pack('L', 2)) or die $!";
+        tool(&["perl", "-e", script, &self.0.to_string_lossy()]).map(drop)
+    }
+
+    /// Unmounts the file system, also in the mount namespaces of the other nodes.
+    pub(super) fn unmount(&self) -> Result<(), String> {
+        tool(&["umount", "--lazy", &self.0.to_string_lossy()])?;
+        // Removing a mount point detaches it in all namespaces.
+        let renewed = std::fs::remove_dir(&self.0).and_then(|()| std::fs::create_dir(&self.0));
+        renewed.map_err(|error| format!("{}: {error}", self.0.display()))
+    }
+
+    /// Mounts the image again, which replays its journal. Fails until the kernel has released the
+    /// previous mount.
+    pub(super) fn remount(&self) -> Result<(), String> {
+        let image = self.0.with_extension("image");
+        let devices = tool(&["losetup", "--associated", &image.to_string_lossy()])?;
+        if devices.is_empty() { mount_image(&self.0) } else { Err(devices) }
+    }
+
     pub(super) fn freeze(&self) -> Result<Frozen<'_>, String> {
         tool(&["fsfreeze", "--freeze", &self.0.to_string_lossy()]).map(|_| Frozen(self))
     }
+}
+
+fn mount_image(directory: &Path) -> Result<(), String> {
+    let image = directory.with_extension("image");
+    tool(&["mount", "-o", "loop", &image.to_string_lossy(), &directory.to_string_lossy()]).map(drop)
 }
 
 impl Drop for Frozen<'_> {

@@ -27,13 +27,14 @@ pub(super) enum Fault {
     ClockStep,
     DiskFull,
     SlowDisk,
+    DiskFailure,
     NewAddress,
     Certificates,
     JoinAndLeave,
 }
 
 /// All faults, with their names for the command line and the report.
-pub(super) const FAULTS: [(Fault, &str); 12] = [
+pub(super) const FAULTS: [(Fault, &str); 13] = [
     (Fault::Kill, "kill"),
     (Fault::Restart, "restart"),
     (Fault::Stop, "stop"),
@@ -43,6 +44,7 @@ pub(super) const FAULTS: [(Fault, &str); 12] = [
     (Fault::ClockStep, "clock-step"),
     (Fault::DiskFull, "disk-full"),
     (Fault::SlowDisk, "slow-disk"),
+    (Fault::DiskFailure, "disk-failure"),
     (Fault::NewAddress, "new-address"),
     (Fault::Certificates, "certificates"),
     (Fault::JoinAndLeave, "join-and-leave"),
@@ -55,7 +57,9 @@ impl Fault {
         match self {
             Self::Cut | Self::CutOneWay | Self::BadNetwork => stage.network.as_ref().err(),
             Self::ClockStep => places.find_map(|place| place.clock.as_ref().err()),
-            Self::DiskFull | Self::SlowDisk => places.find_map(|place| place.disk.as_ref().err()),
+            Self::DiskFull | Self::SlowDisk | Self::DiskFailure => {
+                places.find_map(|place| place.disk.as_ref().err())
+            }
             _ => None,
         }
     }
@@ -73,7 +77,8 @@ pub(super) struct Injection<'a> {
 impl Injection<'_> {
     /// Injects and heals a fault. Returns a description of what was done.
     pub(super) fn make(&mut self, fault: Fault) -> Result<String, String> {
-        let ends_node = matches!(fault, Fault::Kill | Fault::Restart | Fault::NewAddress);
+        let ends_node =
+            matches!(fault, Fault::Kill | Fault::Restart | Fault::NewAddress | Fault::DiskFailure);
         let place = self.choose(|it| it != ELDER || !ends_node);
         let name = self.stage.member(place).name.clone();
         let detail = match fault {
@@ -84,6 +89,7 @@ impl Injection<'_> {
             Fault::ClockStep => self.step_clock(place),
             Fault::DiskFull => self.fill_disk(place),
             Fault::SlowDisk => self.slow_disk(place),
+            Fault::DiskFailure => self.fail_disks(place),
             Fault::NewAddress => self.move_node(place),
             Fault::Certificates => return self.renew_certificates(),
             Fault::JoinAndLeave => return self.replace_member(),
@@ -201,6 +207,27 @@ impl Injection<'_> {
             count += 1;
         }
         Ok(format!(", {count} stalls"))
+    }
+
+    /// Shuts down the file system of one or two running nodes, and later restarts them on what
+    /// reached the disk. With two, no write can reach a quorum, and no rejected one may survive.
+    fn fail_disks(&mut self, place: usize) -> Result<String, String> {
+        let other = self.choose(|it| it != ELDER && it != place);
+        let places = &[place, other][..self.rng.usize(1..=2)];
+        self.board.notes().has_failed_disk = true;
+        for &place in places {
+            self.stage.places[place].disk.as_ref()?.shut_down()?;
+        }
+        self.board.pass(self.lasts)?;
+        for &place in places {
+            self.stage.end(self.board, place, Some(Signal::KILL))?;
+            let disk = self.stage.places[place].disk.as_ref()?;
+            disk.unmount()?;
+            self.board.until("the disk to be released", || disk.remount())?;
+        }
+        places.iter().try_for_each(|it| self.stage.start(self.board, *it))?;
+        self.board.notes().has_failed_disk = false;
+        Ok(format!(", on {} of 3 nodes", places.len()))
     }
 
     fn move_node(&mut self, place: usize) -> Result<String, String> {

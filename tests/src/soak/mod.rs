@@ -10,6 +10,7 @@
 //! | file | content |
 //! |---|---|
 //! | `writer`, `listener` | the clients, which check each reply against `model` and [`key_model`](crate::cluster::key_model) |
+//! | `history` | optional clients whose histories an independent linearizability checker can verify |
 //! | `faults` | the faults, injected into the `stage` through its `disk`, `clock`, `certificate` and [`network`](crate::network) |
 //! | `samples`, `growth` | the sampled metrics, and leak detection |
 //! | `board` | state shared between threads |
@@ -24,6 +25,7 @@ mod clock;
 mod disk;
 mod faults;
 mod growth;
+mod history;
 mod listener;
 mod model;
 mod samples;
@@ -42,16 +44,18 @@ use rustix::process::Signal;
 
 use self::board::Board;
 use self::faults::{FAULTS, Fault, Injection};
+use self::history::Histories;
 use self::listener::Listener;
 use self::samples::Samples;
 use self::stage::Stage;
 use self::writer::{Reader, Writer, scan_all};
 use crate::client::text;
 use crate::cluster::Endpoint;
-use crate::cluster::caller::Caller;
+use crate::cluster::caller::{CallOutcome, Caller};
 
 const WRITER_COUNT: u16 = 4;
 const LISTENER_COUNT: u16 = 2;
+const HISTORY_CLIENT_COUNT: usize = 4;
 const LISTENER_PAUSE: Duration = Duration::from_millis(50);
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -74,6 +78,8 @@ pub struct Options {
     pub node_options: Vec<(String, String)>,
     /// The directory for node logs and samples.
     pub out: PathBuf,
+    /// Whether to record histories in `out`, for `tests/by_hand/judge.sh`.
+    pub has_histories: bool,
 }
 
 /// Returns the names of all faults.
@@ -131,8 +137,9 @@ pub fn run(
         deck,
         outages,
     };
+    let histories = options.has_histories.then(|| Histories::new(options.out.clone()));
     while began_at.elapsed() < options.duration {
-        soak.period(&mut writers, &mut listeners)?;
+        soak.period(&mut writers, &mut listeners, histories.as_ref())?;
         soak.check_all(&mut writers)?;
     }
     soak.kill_all()?;
@@ -168,7 +175,12 @@ impl Soak<'_> {
     }
 
     /// Runs clients and rounds until the next full check is due.
-    fn period(&mut self, writers: &mut [Writer], listeners: &mut [Listener]) -> Result<(), String> {
+    fn period(
+        &mut self,
+        writers: &mut [Writer],
+        listeners: &mut [Listener],
+        histories: Option<&Histories>,
+    ) -> Result<(), String> {
         let (board, options) = (self.board, self.options);
         let ends_at =
             (Instant::now() + options.check_interval).min(self.began_at + options.duration);
@@ -192,6 +204,16 @@ impl Soak<'_> {
                     guarded(board, || {
                         repeat(LISTENER_PAUSE, &mut || listener.step(board))?;
                         listener.settle(board)
+                    });
+                });
+            }
+            for (number, histories) in
+                histories.iter().cycle().take(HISTORY_CLIENT_COUNT).enumerate()
+            {
+                let mut caller = Caller::new(self.stage.endpoints(number), Some("linearizable"));
+                scope.spawn(move || {
+                    guarded(board, || {
+                        repeat(options.pause, &mut || histories.step(board, &mut caller))
                     });
                 });
             }
@@ -244,6 +266,7 @@ impl Soak<'_> {
         let made = injection.make(fault).map_err(failed)?;
         let healed_at = Instant::now();
         self.stage.recover(board).map_err(failed)?;
+        self.write_to_all_replicas().map_err(failed)?;
         let healthy_at = Instant::now();
         board.until("all writers to be served", || {
             let count = board.notes().served_at.values().filter(|at| **at > healthy_at).count();
@@ -253,6 +276,20 @@ impl Soak<'_> {
         let (outage, took) = (board.notes().outage, healthy_at - healed_at);
         self.outages.entry(name).or_default().push(outage);
         self.say(&format!("{name} {made}; healthy after {took:.1?}; longest wait {outage:.1?}"));
+        Ok(())
+    }
+
+    /// Waits until a write at `all` succeeds through each node, which needs every link to be up.
+    fn write_to_all_replicas(&mut self) -> Result<(), String> {
+        for place in self.stage.running() {
+            let mut caller = Caller::new(vec![self.stage.member(place).endpoint()], Some("all"));
+            self.board.until("a write at `all`", || {
+                match caller.ask(&["SET", "shared:all", ""]) {
+                    CallOutcome::Value(_) => Ok(()),
+                    failure => Err(format!("{failure:?}")),
+                }
+            })?;
+        }
         Ok(())
     }
 
