@@ -255,7 +255,7 @@ fn untrusted_certificate_is_refused_by_default() {
     assert_eq!(target.measure().unwrap().recorder.completed, 100);
     // A plaintext connection to a TLS server fails.
     let text = open_url(&format!("resp://{address}"), "").err().unwrap().to_string();
-    assert!(text.contains(&address.to_string()) || text.starts_with("cannot"), "{text}");
+    assert!(text.contains(&address.to_string()), "{text}");
 }
 
 /// Starts a minimal fake memcached whose values all have the same length.
