@@ -159,7 +159,7 @@ impl Board {
             match attempt() {
                 Ok(found) => return Ok(found),
                 Err(_) if began_at.elapsed() < LIVENESS_TIMEOUT => {
-                    self.pass(Duration::from_millis(200))?
+                    self.pass(Duration::from_millis(200))?;
                 }
                 Err(why) => {
                     return Err(format!(

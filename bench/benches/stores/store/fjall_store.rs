@@ -92,7 +92,7 @@ impl Shared {
         let is_found = self.read_before_write(op, on_value)?;
         match *op {
             Op::Set(key, value) | Op::ReadModifyWrite(key, value) => {
-                self.items.insert(key, value)?
+                self.items.insert(key, value)?;
             }
             Op::Delete(key) => self.items.remove(key)?,
             Op::Get(_) | Op::Exists(_) | Op::Scan(..) => {
