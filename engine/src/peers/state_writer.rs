@@ -10,14 +10,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
-use gridkv_storage::disk::is_out_of_space;
 use rustix::fs::{CWD, FallocateFlags, RenameFlags, fallocate, renameat_with};
 
 use super::control;
 use crate::runtime::node::Node;
 
-/// Retry interval while the disk is full.
-const DISK_FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Retry interval while the disk is full or failing.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Space preallocated for the next version of the file.
 const SPARE_BYTES: u64 = 64 << 10;
 
@@ -113,24 +112,23 @@ fn run(file: &Path, requests: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<
 }
 
 /// Writes the file and returns the resulting state, or `None` if the node stops first. Retries
-/// while the disk is full, which is safe because no promise is sent before it is durable.
+/// after an error, which is safe because each attempt writes the whole file and no promise is sent
+/// before it is durable.
 fn write(file: &Path, bytes: &[u8], requests: &Receiver<Vec<u8>>) -> Option<u8> {
     let mut is_logged = false;
     loop {
         match write_durably(file, bytes) {
-            Err(error) if is_out_of_space(&error) => {
+            Err(error) => {
                 if !std::mem::replace(&mut is_logged, true) {
                     let file = file.display();
-                    tracing::error!(%file, "the disk is full; this node cannot take part in topology changes");
+                    tracing::error!(%file, %error, "cannot persist the topology; this node takes no part in topology changes until it can");
                 }
                 // No new work arrives before this write completes.
-                if requests.recv_timeout(DISK_FULL_RETRY_INTERVAL)
-                    == Err(RecvTimeoutError::Disconnected)
-                {
+                if requests.recv_timeout(RETRY_INTERVAL) == Err(RecvTimeoutError::Disconnected) {
                     return None;
                 }
             }
-            output => return Some(output.map_or_else(log_failure, |()| DONE)),
+            Ok(()) => return Some(DONE),
         }
     }
 }
