@@ -19,7 +19,7 @@ use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use tempfile::TempDir;
 
 use crate::cluster::nodes::Nodes;
-use crate::options::{Cli, Command, ScenarioOptions, usage_error_line, without_password};
+use crate::options::{Cli, Command, ScenarioOptions, mask_url_passwords, usage_error_line};
 use crate::server::{CommandTemplate, Process, Values};
 use crate::{interrupt, report, text};
 use file::{Action, Scenario, Section, Step, combinations, define, expand};
@@ -144,7 +144,7 @@ impl<'a> Runner<'a> {
         let (line, title, name) =
             (expand(line, values)?, optional(&step.title)?, optional(&step.name)?);
         if self.options.dry_run {
-            report::print(&format!("{action:?}: {}\n", without_password(&line))).map_err(text)?;
+            report::print(&format!("{action:?}: {}\n", mask_url_passwords(&line))).map_err(text)?;
         }
         self.print(title.as_deref(), &format!("== {}\n", title.as_deref().unwrap_or_default()))?;
         let name = || name.ok_or("this step needs a `name`");

@@ -293,7 +293,7 @@ impl Member {
             Input::Leave => self.send_to_swim(now, swim::Input::Leave),
             Input::Seeds(seeds) => self.on_seeds(now, seeds),
             Input::Request(reply_to, sender, request) => {
-                self.on_request(now, reply_to, sender, request)
+                self.on_request(now, reply_to, sender, request);
             }
             Input::Response(from, sender, reply) => {
                 if reply.may_come_from(sender) {

@@ -173,7 +173,7 @@ impl ClusterConfig {
                 self.write_quorum = keyword_or(text, "majority", |it| number(it, 1, 16))?;
             }
             "read_quorum" => {
-                self.read_quorum = keyword_or(text, "majority", |it| number(it, 1, 16))?
+                self.read_quorum = keyword_or(text, "majority", |it| number(it, 1, 16))?;
             }
             "virtual_nodes" => self.virtual_nodes = number(text, 1, 4_096)?,
             "request_timeout" => self.request_timeout = positive_duration(text)?,

@@ -216,7 +216,7 @@ impl Control {
         };
         match member.state {
             swim::State::Alive => {
-                node.events().note(format!("{name} is reachable at {}", member.address))
+                node.events().note(format!("{name} is reachable at {}", member.address));
             }
             swim::State::Suspect => tracing::debug!(member = name, "a member is suspected"),
             swim::State::Dead => node.events().warn(format!("{name} is unreachable: dead")),

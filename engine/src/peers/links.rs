@@ -683,7 +683,7 @@ pub(super) fn close(ring: &mut DataRing, link: &Link, id: LinkId) {
     match &link.state {
         LinkState::Connecting(..) => ring.unwatch(id.0),
         LinkState::Handshaking(connection, ..) | LinkState::Open(connection) => {
-            ring.close(*connection)
+            ring.close(*connection);
         }
         LinkState::Waiting(_) => {}
     }

@@ -448,7 +448,7 @@ impl<D: Driver> EventLoop<'_, D> {
                 }
             }
             Message::Mail(Mail::ReplyBatch(batch)) => {
-                self.driver.handle(DriverEvent::Replies(batch))
+                self.driver.handle(DriverEvent::Replies(batch));
             }
             Message::Mail(Mail::Steps(steps)) => state.core.take_steps(steps),
             Message::Stats(call) => {

@@ -239,7 +239,7 @@ impl ServerCore {
         match message.downcast::<Call<Self>>() {
             Ok(call) => call(self),
             Err(other) => {
-                other.downcast::<Call<PeerHost>>().expect("the plugin posts no other type")(self)
+                other.downcast::<Call<PeerHost>>().expect("the plugin posts no other type")(self);
             }
         }
     }

@@ -84,7 +84,7 @@ fn deleted(
     let is_deleted = |(token, version): &&(Token, Version)| {
         let mut is_present = false;
         accepted.walk_versions(Stretch { first: *token, last: *token }, 1, &mut |_, _| {
-            is_present = true
+            is_present = true;
         });
         *version <= collected && !is_present
     };

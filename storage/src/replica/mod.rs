@@ -196,7 +196,7 @@ impl<S> Replicated<S> {
             let mutation = mutation::access(&message.mutation).expect("a local archive is valid");
             match self.response(clock, context, token, message.ask, &mutation) {
                 Ok((response, durable_at)) => {
-                    self.queue_reply(message.source, token, response, durable_at)
+                    self.queue_reply(message.source, token, response, durable_at);
                 }
                 Err(wait_reason) => {
                     self.waiting_count += 1;

@@ -60,7 +60,7 @@ pub(super) struct View<'a> {
 
 impl View<'_> {
     /// Converts a store error for the replica, and records what a busy store is waiting for.
-    fn to_unready(&mut self, error: Error) -> Unready {
+    fn classify_error(&mut self, error: Error) -> Unready {
         Unready::Refused(match error {
             Error::Busy(ticket) => {
                 *self.wait_reason = Some(WaitReason::Ticket(ticket));
@@ -88,7 +88,7 @@ impl View<'_> {
                 Ok(Applied::Won { replaced })
             }
             Ok(backend::Applied::Superseded) => Ok(Applied::Superseded),
-            Err(error) => Err(self.to_unready(error)),
+            Err(error) => Err(self.classify_error(error)),
         }
     }
 }
@@ -130,7 +130,7 @@ impl Records for View<'_> {
     }
 
     fn promise(&mut self, through: Version) -> Result<(), Unready> {
-        self.store.promise(through).map_err(|error| self.to_unready(error))?;
+        self.store.promise(through).map_err(|error| self.classify_error(error))?;
         assert!(self.store.promised() >= through);
         *self.promise_at = self.store.appended();
         Ok(())

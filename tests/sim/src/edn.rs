@@ -67,7 +67,7 @@ fn text(operations: &[&Operation]) -> String {
         let returned = operation.completed.unwrap_or(operation.invoked).as_nanos();
         match &operation.outcome {
             OpOutcome::Found(_) | OpOutcome::Acknowledged(_) => {
-                line(returned, ":ok", &result(operation))
+                line(returned, ":ok", &result(operation));
             }
             OpOutcome::NotApplied => line(returned, ":fail", "nil"),
             OpOutcome::None | OpOutcome::Unknown => line(returned, ":info", "nil"),

@@ -501,7 +501,7 @@ impl World {
             Heal::UserTimeout(ends, generation) => self.time_out_link(ends, generation),
             Heal::Cuts(cuts) => self.repair_cuts(&cuts),
             Heal::Missed { node, peer, cuts } => {
-                self.lose_store_after_missed_writes((node, peer), &cuts)
+                self.lose_store_after_missed_writes((node, peer), &cuts);
             }
             Heal::HalfOpen(ends, generation) => {
                 if self.network.links[&ends].generation == generation {

@@ -93,7 +93,7 @@ pub fn write_until_cut(load: &Load, ledger: &mut Ledger, mut rng: Rng) -> Result
                     written.acknowledged_count += 1;
                 }
                 Outstanding::Read { client, key } => {
-                    written.seen.extend(check_read(client, key, &reply)?)
+                    written.seen.extend(check_read(client, key, &reply)?);
                 }
             }
         }

@@ -422,7 +422,7 @@ impl Coordinator {
                     return;
                 }
                 Some(OperationState::Change(_, ChangeKind::Put(draft))) => {
-                    computing.put(op, draft, ballot)
+                    computing.put(op, draft, ballot);
                 }
                 _ => {}
             }

@@ -205,7 +205,7 @@ impl Coordinator {
                     self.on_read_progress(now, id, progress);
                 }
                 Some(OperationState::Repair(peer, _)) if *peer == node => {
-                    self.complete_repair(now, id, false)
+                    self.complete_repair(now, id, false);
                 }
                 _ => {}
             }

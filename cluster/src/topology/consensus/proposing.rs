@@ -229,9 +229,9 @@ impl Consensus {
         for (index, change_request) in std::mem::take(&mut self.requested).into_iter().enumerate() {
             let is_same = index == 0 || (index < same_count && change_request.change.is_flush());
             if is_same {
-                fulfilled.push(change_request)
+                fulfilled.push(change_request);
             } else {
-                remaining.push_back(change_request)
+                remaining.push_back(change_request);
             }
         }
         self.requested = remaining;

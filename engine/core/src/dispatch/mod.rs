@@ -485,7 +485,7 @@ impl Replication {
                         );
                     }
                     Message::Reply(reply, record) => {
-                        self.on_peer_reply(now, shards, from, reply, record.as_ref())
+                        self.on_peer_reply(now, shards, from, reply, record.as_ref());
                     }
                 }
                 self.run(now, shards);

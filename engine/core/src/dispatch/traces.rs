@@ -124,7 +124,7 @@ impl Traces {
             self.join_round(op_of(ask.request).0, key);
         }
         to.iter().for_each(|node| {
-            self.open(now, SpanPart::ReplicaRequest(ask.request, *node), name, key)
+            self.open(now, SpanPart::ReplicaRequest(ask.request, *node), name, key);
         });
     }
 

@@ -214,7 +214,7 @@ impl Core {
                     self.outputs.push_back(CoreOutput::ReplyPart(reply_slot, part, bytes));
                 }
                 CompletedRequest::Request { reply_to, part, bytes } => {
-                    self.send_reply(reply_to, part, &bytes)
+                    self.send_reply(reply_to, part, &bytes);
                 }
                 CompletedRequest::Job { job, end } => self.complete_job(job, end),
             }

@@ -252,9 +252,9 @@ impl Core {
     /// completes in a later call.
     pub fn finish(&mut self, job: Box<dyn Job>, holds: DurablePoints) {
         if holds.is_empty() {
-            self.complete_job(job, Ok(()))
+            self.complete_job(job, Ok(()));
         } else {
-            self.commit_queue.job(job, holds)
+            self.commit_queue.job(job, holds);
         }
     }
 

@@ -124,7 +124,7 @@ impl Shard {
     pub(crate) fn end_savepoint(&mut self, saved: Savepoint, keeps_writes: bool) {
         match (&mut self.overlay, saved) {
             (Some(Overlay::WriteSet(writes)), Savepoint::WriteSet(_)) if keeps_writes => {
-                writes.keep()
+                writes.keep();
             }
             (Some(Overlay::WriteSet(writes)), Savepoint::WriteSet(mark)) => writes.roll_back(mark),
             // The requested record must still be fetched.

@@ -91,7 +91,7 @@ impl History {
                 }
             }
             if let Ok(health) = block_on(handle.health()) {
-                verdicts.observe(&handle.node().events(), Instant::now(), &health);
+                verdicts.observe(handle.node().events(), Instant::now(), &health);
             }
         }
     }

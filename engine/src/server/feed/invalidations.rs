@@ -212,7 +212,7 @@ impl Server {
                 {
                     Some(session) => invalidate(session, keys.as_deref(), true, notified),
                     None => {
-                        state.base.routing.router.redirect(from.core, Redirect::Broken(from.id))
+                        state.base.routing.router.redirect(from.core, Redirect::Broken(from.id));
                     }
                 }
             }

@@ -595,7 +595,7 @@ impl Session {
             }
             _ if !self.client.is_authenticated => {}
             _ => {
-                self.fail_connection(&Failure::text("ERR the user of this connection was removed"))
+                self.fail_connection(&Failure::text("ERR the user of this connection was removed"));
             }
         }
     }

@@ -384,7 +384,7 @@ impl Driver {
                 self.by_address.insert(peer.address, handle);
             }
             Event::ConnectionLost { reason } => {
-                self.on_connection_lost(handle, &reason.to_string())
+                self.on_connection_lost(handle, &reason.to_string());
             }
             Event::DatagramReceived => {
                 while let Some(bytes) = peer.receive_datagram() {

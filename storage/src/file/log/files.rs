@@ -408,7 +408,7 @@ impl<D: Disk> Log<D> {
             let number = FileId(u32::try_from(number).expect("fewer files than 2^32"));
             match oldest_segments.oldest {
                 Some((id, _)) if id < file.id => {
-                    oldest_segments.second = oldest_segments.second.min(file.id)
+                    oldest_segments.second = oldest_segments.second.min(file.id);
                 }
                 before => {
                     oldest_segments.second = before.map_or(oldest_segments.second, |(id, _)| id);

@@ -58,7 +58,7 @@ impl World {
         for message in message::read(messages).flatten() {
             match message {
                 Message::PeerRequest(request, mutation) => {
-                    self.tap_request(ends, request, &mutation)
+                    self.tap_request(ends, request, &mutation);
                 }
                 Message::Reply(reply, _) => self.tap_reply(ends, reply),
             }

@@ -272,9 +272,9 @@ impl Connection {
         }
         for ((number, is_write), reply) in numbers.into_iter().zip(self.pipeline(&lines).await) {
             if is_write {
-                self.end(number, &reply)
+                self.end(number, &reply);
             } else {
-                drop(self.complete_read(number, &reply))
+                drop(self.complete_read(number, &reply));
             }
         }
     }

@@ -156,7 +156,7 @@ impl Net {
         }
         match packet {
             Packet::Request(reply_to, request) => {
-                self.send_input(to, Input::Request(reply_to, request))
+                self.send_input(to, Input::Request(reply_to, request));
             }
             Packet::Response(response) => self.send_input(to, Input::Response(from, response)),
         }

@@ -79,7 +79,7 @@ pub(super) fn write(
             reply.bulk(&bytes.as_bytes());
         }
         LuaValue::Boolean(value) if context.protocol.get() == Protocol::Resp3 => {
-            reply.boolean(*value)
+            reply.boolean(*value);
         }
         LuaValue::Boolean(true) => reply.integer(1),
         LuaValue::Table(_) if depth >= DEPTH_MAX => {
