@@ -1,3 +1,5 @@
+//! Tests of the remote driver, and the helpers that they share.
+
 mod clusters;
 mod protocols;
 
