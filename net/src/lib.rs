@@ -2,7 +2,7 @@
 //!
 //! - [`ring`]: the *data ring*, one io_uring per core that owns the core's sockets
 //! - [`transport`]: streams and datagrams between nodes, over TCP or another protocol
-//! - [`free_address`]: for processes that must know their port before they start
+//! - [`free_address()`]: for processes that must know their port before they start
 //! - `tls`: the encryption layer between a socket and its user
 //!
 //! This crate knows nothing about keys and runs no event loop of its own. The core that owns a ring

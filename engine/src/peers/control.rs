@@ -494,7 +494,7 @@ impl PeerHost {
         self.submit_change(|tag| Input::ChangeRequest(tag, change), callback);
     }
 
-    /// As [`PeerHost::change_request`], even if acknowledged writes are lost by the change.
+    /// As `change_request`, even if acknowledged writes are lost by the change.
     pub(crate) fn request_with_loss(&mut self, change: Change, callback: Callback) {
         self.submit_change(|tag| Input::ChangeRequestWithLoss(tag, change), callback);
     }

@@ -146,7 +146,7 @@ pub struct FileStorage<D> {
     /// frees more.
     is_reclaiming_memory: bool,
     floor: Version,
-    /// See [`Replicable::cleared`].
+    /// See [`Replicable::cleared`](crate::Replicable::cleared).
     cleared: Version,
     rng: Rng,
     /// Randomly sampled keys whose records are being read or have just been read.

@@ -1,4 +1,4 @@
-//! The [`Storage`] implementation of the file store.
+//! The [`Storage`](crate::Storage) implementation of the file store.
 
 use std::time::Duration;
 

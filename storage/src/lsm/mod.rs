@@ -19,7 +19,7 @@
 //!
 //! No in-memory structure grows with the number of keys, so only the disk knows whether a key
 //! exists. Until its record has been read, a lookup of a key that was not used recently returns
-//! [`Lookup::Unknown`], and a write to it returns [`Error::Busy`].
+//! `Lookup::Unknown`, and a write to it returns [`Error::Busy`].
 //!
 //! # Batches
 //!
@@ -30,7 +30,7 @@
 //! # Blocking on the core
 //!
 //! A scan first has a reader thread fetch its blocks into the cache, and then reads them from the
-//! cache on the core, where it also sees the latest writes. [`Replicable::walk_versions`] and the
+//! cache on the core, where it also sees the latest writes. `Replicable::walk_versions` and the
 //! steps that purge or reclaim records cannot wait. They read synchronously on the core and
 //! prefetch the next blocks.
 

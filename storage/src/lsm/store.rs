@@ -1,4 +1,4 @@
-//! The [`Storage`] implementation of the LSM store.
+//! The [`Storage`](crate::Storage) implementation of the LSM store.
 
 use std::time::Duration;
 

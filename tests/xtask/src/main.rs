@@ -7,8 +7,8 @@ use std::process::{Command, ExitCode};
 const LINT: &str = r#"
 cargo clippy --workspace --all-targets -- -D warnings
 cargo clippy -p gridkv --lib --no-default-features --features embedded -- -D warnings
-RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps
 RUSTDOCFLAGS='-D rustdoc::broken_intra_doc_links' cargo doc --workspace --no-deps --document-private-items
+RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps
 "#;
 
 const SOAK: &str = r#"

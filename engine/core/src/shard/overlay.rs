@@ -8,7 +8,7 @@
 //! # Memory
 //!
 //! A short request can create or copy a long value, so the size of a request does not bound its
-//! write set. Each write is therefore checked against [`Shard::transaction_bytes_max`] before its
+//! write set. Each write is therefore checked against `Shard::transaction_bytes_max` before its
 //! value is copied. A rejection is permanent for that write set, because a transaction commits all
 //! its writes or none.
 
