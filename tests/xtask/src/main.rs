@@ -39,7 +39,7 @@ const TASKS: [(&str, &str, &str); 8] = [
         r#"tests/mutants.sh "${CARGO_TARGET_DIR:-target}/mutants" "$@""#,
     ),
     ("soak", "runs real nodes under load and faults; see --help", SOAK),
-    ("bench", "runs gridkv-bench on a fully optimised build; see --help", BENCH),
+    ("bench", "runs gridkv-bench on a build with line tables; see --help", BENCH),
 ];
 
 fn main() -> ExitCode {
