@@ -199,7 +199,11 @@ KNOWN = {
         lambda it: repr(it.ours).replace(str(2**63 - 1), str(-(2**63))) == repr(it.theirs)
     ),
     "Lua 5.1's string.format cuts a short string at its first zero byte.": (
-        lambda it: it.words[0] == "EVAL" and "string.format, '%s', '\\0" in it.words[1]
+        lambda it: it.words[0] == "EVAL"
+        and (
+            "string.format, '%s', '\\0" in it.words[1]
+            or "string.format, '%s', ARGV" in it.words[1] and any("\0" in word for word in it.words[2:])
+        )
     ),
     "WATCH within MULTI does not abort the transaction, as in Redis 8.": (
         lambda it: it.ours == "ERR WATCH inside MULTI is not allowed"
