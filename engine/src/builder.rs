@@ -36,7 +36,7 @@ impl Default for Builder {
     fn default() -> Self {
         Self {
             config: Config::embedded(),
-            plugin: NodePlugin::default(),
+            plugin: Default::default(),
             extensions: Extensions::default(),
         }
     }
