@@ -14,7 +14,7 @@
 #   Vec<u8> of 65536 bytes: 65536
 #
 # Why it matters to GridKV: the bucket arrays of its table are aligned to cache lines. With power-of-two lengths they
-# would take a quarter more than their size, so storage/src/table/segment.rs leaves room for one cache line in the class.
+# would take a quarter more than their size, so storage/src/table/segment/mod.rs leaves space for one cache line in the class.
 set -euo pipefail
 
 dir=$(mktemp -d)
