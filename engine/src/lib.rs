@@ -92,14 +92,10 @@ mod error;
 pub mod guide;
 #[cfg(feature = "node")]
 mod peers;
-mod telemetry;
-/// Public only for the `gridkv` binary.
-#[doc(hidden)]
-#[cfg(feature = "node")]
-pub use gridkv_core::rdb;
 mod runtime;
 #[cfg(feature = "node")]
 mod server;
+mod telemetry;
 
 pub use gridkv_cluster::quorum::Level as Consistency;
 pub use gridkv_cluster::quorum::Why as NotAppliedReason;
@@ -109,12 +105,12 @@ pub use gridkv_cluster::{
     Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, ValueType, Version, WallTime,
 };
 pub use gridkv_net::ring::SetupError;
-#[cfg(feature = "node")]
-pub use gridkv_net::transport;
 pub use gridkv_storage as storage;
 pub use gridkv_storage::directory::DirectoryError;
 pub use gridkv_storage::disk::SyncMethod;
 pub use gridkv_storage::{Durability, Eviction, LogStats, ReadError, RemovalCause, Stats};
+#[cfg(feature = "node")]
+pub use {crate::peers::identity_files, gridkv_net::transport};
 
 pub use crate::api::batch::{Batch, BatchResult};
 pub use crate::api::blocking::Blocking;
@@ -143,10 +139,6 @@ pub use crate::config::{
     ConfigError, Cores, Idle, LogFormat, OPTIONS, OptionInfo, RuntimeKind, TlsConfig, UploadConfig,
 };
 pub use crate::error::{OpenError, ShutdownError};
-/// Public only for the `gridkv` binary.
-#[doc(hidden)]
-#[cfg(feature = "node")]
-pub use crate::peers::identity_files;
 pub use crate::runtime::tasks::Stopping;
 pub use gridkv_core::error::{Error, OnceRefusal, Outcome};
 pub use gridkv_core::scan::Cursor;

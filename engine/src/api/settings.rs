@@ -174,7 +174,7 @@ fn apply(state: &mut CoreState, changes: &NewValues) {
     if let Some(replication) = &mut state.core.replication {
         replication.set_trace_sample(state.settings.cluster.trace_sample);
     }
-    state.timings.set_spike_min(state.settings.latency_threshold);
+    state.recorder.stalls.spike_min.set(state.settings.latency_threshold);
     for shard in state.core.shards.iter_mut() {
         shard.set_durability(durability);
     }

@@ -35,6 +35,8 @@ pub(crate) mod changes;
 pub(crate) mod control;
 pub(crate) mod events;
 pub(crate) mod host;
+// Public only for the `gridkv` binary.
+#[doc(hidden)]
 pub mod identity_files;
 pub(crate) mod link;
 mod link_log;

@@ -30,9 +30,7 @@ use crate::runtime::routing::Routing;
 use crate::runtime::state::CoreState;
 use crate::runtime::tasks::Tasks;
 use crate::telemetry::counters::Counters;
-use crate::telemetry::loop_timings::LoopTimings;
-use crate::telemetry::rates::Rates;
-use crate::telemetry::waits::Queues;
+use crate::telemetry::recorder::Recorder;
 
 /// Builds everything that a core owns. Must run on the core's thread.
 pub(super) fn build_core<D: Driver>(
@@ -49,7 +47,7 @@ pub(super) fn build_core<D: Driver>(
         new_core(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
     core.shards.iter_mut().try_for_each(|shard| open_views(shard, node, &io))?;
     let now = Instant::now();
-    let timings = Rc::new(LoopTimings::new(now, node.config.latency_threshold));
+    let recorder = Recorder::new(now, node.config.latency_threshold);
     let state = CoreState {
         id,
         node: Arc::clone(node),
@@ -58,10 +56,8 @@ pub(super) fn build_core<D: Driver>(
         io,
         settings: node.config.clone(),
         counters: Counters::default(),
-        queues: Queues::new(now),
-        rates: Rates::new(now),
-        tasks: Rc::new(Tasks::new(Arc::clone(node.ports[id].bell()), Rc::clone(&timings))),
-        timings,
+        tasks: Rc::new(Tasks::new(Arc::clone(node.ports[id].bell()), Rc::clone(&recorder.stalls))),
+        recorder,
         now,
         mail_at: now,
     };

@@ -24,7 +24,7 @@ use super::routing;
 use super::state::CoreState;
 use crate::config::Idle;
 use crate::runtime::spin::{self, AdaptiveSpin};
-use crate::telemetry::loop_timings::{Phase, Stopwatch};
+use crate::telemetry::stalls::{Phase, Stopwatch};
 
 /// Interval at which timers are checked.
 const TICK: Duration = Duration::from_millis(100);
@@ -144,40 +144,40 @@ impl<D: Driver> EventLoop<'_, D> {
         state.io.reap_threads();
         state.counters.iteration_count += 1;
         state.now = Instant::now();
-        let timings = Rc::clone(&state.timings);
+        let stalls = Rc::clone(&state.recorder.stalls);
         let mut submit_time = Duration::ZERO;
         if wait == Wait::No {
             submit_time = state.now.saturating_duration_since(self.ended_at);
-            timings.record(Phase::Kernel, submit_time);
+            stalls.record(Phase::Kernel, submit_time);
         }
         let mut watch = Stopwatch::start(state.now);
         state.read_wall_clock();
         let has_served = self.driver.serve();
-        watch.lap(&timings, Phase::Clients, has_served);
+        watch.lap(&stalls, Phase::Clients, has_served);
         let received = self.handle_messages();
         let has_completed = self.deliver_task_replies();
-        watch.lap(&timings, Phase::Mailbox, received.count > 0 || has_completed);
+        watch.lap(&stalls, Phase::Mailbox, received.count > 0 || has_completed);
         let has_ticked = self.run_timers();
-        watch.lap(&timings, Phase::Timers, has_ticked);
+        watch.lap(&stalls, Phase::Timers, has_ticked);
         // The stores run between the two cluster phases, so that peer writes are committed together
         // with client writes, and replies that are durable by then are sent in the same frame.
         let has_progressed = self.driver.serve_peers();
-        watch.lap(&timings, Phase::Cluster, has_progressed);
+        watch.lap(&stalls, Phase::Cluster, has_progressed);
         let has_run = self.run_stores();
-        watch.lap(&timings, Phase::Stores, has_run || self.driver.state().core.shards.have_logs());
+        watch.lap(&stalls, Phase::Stores, has_run || self.driver.state().core.shards.have_logs());
         let has_progressed = self.driver.serve_peers() || has_progressed;
-        watch.lap(&timings, Phase::Cluster, has_progressed);
+        watch.lap(&stalls, Phase::Cluster, has_progressed);
         self.start_io();
         self.driver.parts().0.publish_changes();
         let has_unposted = self.send();
         // Clients unblocked during the send may have written, and no further iteration is
         // guaranteed to follow.
         self.driver.parts().0.publish_changes();
-        self.ended_at = watch.end(&timings, Phase::Replies);
-        self.driver.handle(DriverEvent::IterationEnd(self.ended_at));
+        self.ended_at = watch.end(&stalls, Phase::Replies);
         let is_drained = self.is_stopping && self.driver.is_drained();
         let (state, _) = self.driver.parts();
-        state.count_waits(self.ended_at);
+        let queues = state.core.queue_lengths();
+        state.recorder.end_iteration(self.ended_at, queues, &mut state.counters.waits);
         if has_served || received.count > 0 || has_completed || has_run || has_progressed {
             let busy = submit_time + self.ended_at.saturating_duration_since(state.now);
             state.counters.busy_nanos += u64::try_from(busy.as_nanos()).unwrap_or(0);
@@ -486,8 +486,7 @@ impl<D: Driver> EventLoop<'_, D> {
         if state.now >= self.next_tick {
             self.next_tick = state.now + TICK;
             state.routing.is_due = true;
-            state.timings.tick(state.now);
-            state.rates.sample(state.now, &state.counters);
+            state.recorder.on_timer(state.now, &state.counters);
             if state.id == 0 {
                 state.node.snapshots.start_if_due(&state.node);
             }

@@ -162,8 +162,6 @@ pub(crate) enum DriverEvent {
     BeforePost,
     /// The iteration has done its work, so replies can be sent.
     Flush,
-    /// The iteration ended at this time.
-    IterationEnd(Instant),
     /// The node is shutting down.
     Stop,
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use gridkv_core::dispatch::Lookups;
-use gridkv_core::machine::{Core, QueueLengths};
+use gridkv_core::machine::Core;
 use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
 
@@ -14,9 +14,8 @@ use super::tasks::{ShardAccess, Tasks};
 use crate::config::Config;
 use crate::runtime::node::Node;
 use crate::telemetry::counters::Counters;
-use crate::telemetry::loop_timings::{Longest, LoopTimings};
-use crate::telemetry::rates::{PerSecond, Rates};
-use crate::telemetry::waits::Queues;
+use crate::telemetry::recorder::{PerSecond, Recorder};
+use crate::telemetry::stalls::Longest;
 
 /// The state of one core that every build has, with or without the server.
 pub(crate) struct CoreState {
@@ -29,11 +28,8 @@ pub(crate) struct CoreState {
     pub(crate) settings: Config,
     pub(crate) routing: Routing,
     pub(crate) counters: Counters,
-    pub(crate) queues: Queues,
-    pub(crate) rates: Rates,
+    pub(crate) recorder: Recorder,
     pub(crate) tasks: Rc<Tasks>,
-    /// The durations of event loop iterations, by phase.
-    pub(crate) timings: Rc<LoopTimings>,
     /// The time at which the current iteration started.
     pub(crate) now: Instant,
     /// The time at which the latest mailbox message was received. Updated only with read leases,
@@ -45,13 +41,6 @@ impl CoreState {
     /// Returns shard access for an application task.
     pub(crate) fn shard_access(&self) -> ShardAccess {
         ShardAccess::new(&self.tasks, self.id)
-    }
-
-    /// Counts the requests that are waiting at the end of an iteration.
-    pub(crate) fn count_waits(&mut self, now: Instant) {
-        let QueueLengths { cores, disk, log, replicas } = self.core.queue_lengths();
-        let counts = [cores, disk, log, replicas];
-        self.queues.end_iteration(now, counts, &mut self.counters.waits);
     }
 }
 
@@ -96,12 +85,12 @@ impl CoreState {
         store.miss_count += lookups.miss_count;
         CoreMetrics {
             counters: self.counters,
-            per_second: self.rates.per_second(),
+            per_second: self.recorder.per_second(),
             store,
             log,
             waiting_bytes: self.core.waiting_bytes() as u64,
             copied_bytes: self.core.copied_bytes() as u64,
-            longest: self.timings.longest(),
+            longest: self.recorder.stalls.longest(),
             ..CoreMetrics::default()
         }
     }

@@ -20,7 +20,7 @@ use gridkv_core::shard::Shard;
 use gridkv_net::ring::Doorbell;
 
 use super::executor::{self, Priority};
-use crate::telemetry::loop_timings::{LoopTimings, Phase};
+use crate::telemetry::stalls::{Phase, Stalls};
 
 /// The reply of a task, as a sequence of buffers.
 pub(crate) type Pieces = Vec<Vec<u8>>;
@@ -64,7 +64,7 @@ pub(crate) fn check_yielding() -> impl Future<Output = Result<(), Error>> {
 
 /// Times each step of a task.
 fn timed<T>(
-    timings: Rc<LoopTimings>,
+    stalls: Rc<Stalls>,
     name: Option<&'static str>,
     task: impl Future<Output = T> + 'static,
 ) -> impl Future<Output = T> + 'static {
@@ -73,13 +73,13 @@ fn timed<T>(
         let started_at = Instant::now();
         let polled = task.as_mut().poll(context);
         let took = started_at.elapsed();
-        timings.record(Phase::Tasks, took);
+        stalls.record(Phase::Tasks, took);
         if took > STEP_MAX {
             let name = name.unwrap_or("background");
             tracing::warn!(name, ?took, "a task did not yield and delayed all clients of its core");
         }
         if let Some(name) = name {
-            timings.record_command(name, took);
+            stalls.record_command(name, took);
         }
         polled
     })
@@ -91,7 +91,7 @@ pub(crate) struct Tasks {
     panicked: Cell<bool>,
     completed: RefCell<Vec<(ReplySlot, Pieces)>>,
     bell: Arc<Doorbell>,
-    timings: Rc<LoopTimings>,
+    stalls: Rc<Stalls>,
     /// The core's shards, while tasks run.
     lent: RefCell<LentShards>,
     /// True once shutdown has started.
@@ -101,13 +101,13 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    pub(crate) fn new(bell: Arc<Doorbell>, timings: Rc<LoopTimings>) -> Self {
+    pub(crate) fn new(bell: Arc<Doorbell>, stalls: Rc<Stalls>) -> Self {
         Self {
             running: Cell::new(0),
             panicked: Cell::new(false),
             completed: RefCell::new(Vec::new()),
             bell,
-            timings,
+            stalls,
             lent: RefCell::default(),
             is_stopping: Cell::new(false),
             wakers: RefCell::default(),
@@ -138,7 +138,7 @@ impl Tasks {
             std::future::poll_fn(step).await;
             drop(running);
         };
-        let work = timed(Rc::clone(&self.timings), Some("service"), work);
+        let work = timed(Rc::clone(&self.stalls), Some("service"), work);
         executor::spawn(Priority::Service, work);
     }
 
@@ -187,7 +187,7 @@ impl Tasks {
         command: impl Future<Output = Pieces> + 'static,
     ) {
         self.register_task();
-        let command = timed(Rc::clone(&self.timings), Some(name), command);
+        let command = timed(Rc::clone(&self.stalls), Some(name), command);
         let tasks = Rc::clone(self);
         let task = async move {
             match Self::catch_panic(command).await {
@@ -208,7 +208,7 @@ impl Tasks {
         work: impl Future<Output = ()> + 'static,
     ) {
         self.register_task();
-        let work = timed(Rc::clone(&self.timings), None, work);
+        let work = timed(Rc::clone(&self.stalls), None, work);
         let tasks = Rc::clone(self);
         let task = async move {
             if Self::catch_panic(work).await.is_err() {

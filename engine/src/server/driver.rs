@@ -27,9 +27,6 @@ use crate::runtime::mailbox::{Call, CallTarget, Message};
 use crate::runtime::plugin::{Driver, DriverEvent};
 use crate::runtime::state::{CoreMetrics, CoreState};
 use crate::telemetry::counters::Counters;
-use crate::telemetry::requests::hot_keys::HotKeys;
-use crate::telemetry::requests::latencies::Latencies;
-use crate::telemetry::requests::slowlog::Slowlog;
 
 /// One core's state and its connections.
 pub(crate) struct ServerCore {
@@ -80,9 +77,6 @@ impl Driver for ServerCore {
                 base.core.effort().clone(),
             ),
             scripts: ScriptCache::default(),
-            latencies: Latencies::new(base.now),
-            hot_keys: HotKeys::new(base.now),
-            slowlog: Slowlog::default(),
             slow_at: None,
             batch: ParsedRequests::new(),
             base,
@@ -103,7 +97,7 @@ impl Driver for ServerCore {
     #[inline]
     fn serve(&mut self) -> bool {
         let Self { server, state } = self;
-        state.latencies.begin_iteration(state.base.now);
+        state.base.recorder.requests.begin_iteration(state.base.now);
         state.take_samples();
         let has_served = server.handle_events(state);
         server.serve_ready(state) || has_served
@@ -176,7 +170,6 @@ impl Driver for ServerCore {
                 server.wake_if_capacity(state);
             }
             DriverEvent::Flush => server.flush(state),
-            DriverEvent::IterationEnd(at) => state.latencies.end_iteration(at),
             DriverEvent::Stop => server.stop(),
         }
     }
@@ -246,7 +239,6 @@ impl ServerCore {
 
     fn on_timer(&mut self) {
         let Self { server, state } = self;
-        state.hot_keys.tick(state.base.now);
         if state.id == 0 {
             state.shared.users.refusals.tick(state.now);
         }
@@ -274,8 +266,7 @@ impl ServerCore {
 
     pub(crate) fn reset_stats(&mut self) {
         self.state.counters = Counters::default();
-        self.state.base.timings.reset(self.state.base.now);
-        self.state.latencies.reset();
+        self.state.base.recorder.reset(self.state.base.now);
         self.state
             .core
             .replication

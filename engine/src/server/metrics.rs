@@ -12,7 +12,7 @@ use crate::api::handle::Handle;
 use crate::api::health::HealthVerdict;
 use crate::peers::status::{PeerStatus, Status};
 use crate::telemetry::metrics::{metric, seconds};
-use crate::telemetry::requests::latencies::{RequestStats, Sizes};
+use crate::telemetry::requests::{RequestStats, Sizes};
 
 /// Returns the metrics in the Prometheus text format.
 pub(super) async fn collect(handle: &Handle) -> Result<String, Error> {

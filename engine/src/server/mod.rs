@@ -38,6 +38,7 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
 use gridkv_core::account::Unread;
+use gridkv_core::machine::QueueLengths;
 use gridkv_core::reply_to::{ReplyPart, ReplySlot};
 use gridkv_core::resp::peek_key;
 use gridkv_core::transaction::Transaction;
@@ -51,8 +52,7 @@ use crate::peers::LinkEvent;
 use crate::runtime::sockets::pre_auth::UnidentifiedPeers;
 use crate::runtime::state::CoreState;
 use crate::server::state::ServerState;
-use crate::telemetry::requests::latencies::HeldRequests;
-use crate::telemetry::waits::Reason;
+use crate::telemetry::requests::HeldRequests;
 
 /// Time for which a closing connection may keep sending before it is cut off.
 const LINGER: Duration = Duration::from_secs(1);
@@ -657,12 +657,12 @@ fn serve_input(state: &mut ServerState, session: &mut Session, bytes: &[u8]) -> 
 /// Takes the output that is ready to send, and logs requests whose replies were held for long.
 fn take_output(state: &mut ServerState, session: &mut Session) -> Vec<u8> {
     session.replies.fill_output(|| state.feed.fanout.piece_bytes());
-    let ServerState { base: CoreState { core, counters, now, .. }, latencies, .. } = state;
+    let CoreState { core, counters, now, recorder, .. } = &mut state.base;
     let mut longest = Duration::ZERO;
     let leave = |held: HeldRequests, count| {
-        latencies.leave(held, u32::try_from(count).unwrap_or(u32::MAX));
+        recorder.requests.release(held, u32::try_from(count).unwrap_or(u32::MAX));
         let waited = now.saturating_duration_since(held.at);
-        counters.waits.record(Reason::Log, count, waited);
+        counters.waits.record(QueueLengths { log: count, ..QueueLengths::default() }, waited);
         longest = longest.max(waited);
     };
     let output = session.replies.take_output(|hold| core.shards.hold_state(hold), leave);

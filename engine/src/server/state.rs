@@ -17,10 +17,9 @@ use super::shared::ServerNode;
 use crate::peers::Cluster;
 use crate::runtime::clock::wall_time;
 use crate::runtime::state::CoreState;
-use crate::telemetry::requests::hot_keys::HotKeys;
-use crate::telemetry::requests::latencies::{Latencies, RequestStart};
+use crate::telemetry::requests::RequestStart;
 use crate::telemetry::requests::redaction::redacted_arguments;
-use crate::telemetry::requests::slowlog::{LogKind, Slowlog};
+use crate::telemetry::requests::slowlog::LogKind;
 use gridkv_core::views::SAMPLED_ONE_IN;
 
 /// The sizes of a request and its reply.
@@ -59,9 +58,6 @@ pub(crate) struct ServerState {
     /// Clients with subscriptions or client-side caching.
     pub(crate) feed: Feed,
     pub(crate) scripts: ScriptCache,
-    pub(crate) latencies: Latencies,
-    pub(crate) hot_keys: HotKeys,
-    pub(crate) slowlog: Slowlog,
     /// The start of the latest iteration in which a slow deferred reply was logged.
     pub(crate) slow_at: Option<Instant>,
     /// Buffer for the requests that are parsed together.
@@ -87,9 +83,10 @@ impl DerefMut for ServerState {
 impl ServerState {
     /// Feeds the sampled reads of other threads to eviction and hot key tracking.
     pub(crate) fn take_samples(&mut self) {
+        let hot_keys = &mut self.base.recorder.requests.hot_keys;
         for shard in self.base.core.shards.iter_mut() {
             shard.take_samples(|key| {
-                self.hot_keys.record_sample(key.token, key.bytes, SAMPLED_ONE_IN.into());
+                hot_keys.record_sample(key.token, key.bytes, SAMPLED_ONE_IN.into());
             });
         }
     }
@@ -111,7 +108,7 @@ impl ServerState {
     fn add_to_slowlog(&mut self, kind: LogKind, amount: u64, arguments: &[&[u8]], client: &Client) {
         let client = (client.address.to_string(), client.name.clone());
         let len = self.settings.slowlog_len;
-        self.slowlog.record(kind, amount, len, wall_time(), arguments, client);
+        self.recorder.requests.slowlog.record(kind, amount, len, wall_time(), arguments, client);
     }
 
     /// Logs a request if it exceeded the slow log threshold.
@@ -175,12 +172,12 @@ impl ServerState {
     /// Called when a deferred reply is complete.
     pub(crate) fn complete(&mut self, start: RequestStart, reply_bytes: usize, client: &Client) {
         let Some(command) = start.command else { return };
-        if self.hot_keys.is_large(reply_bytes)
+        if self.recorder.requests.hot_keys.is_large(reply_bytes)
             && let Some(key) = start.full_key().filter(|_| command.keys.first > 0)
         {
-            self.hot_keys.record_large(key, reply_bytes);
+            self.recorder.requests.hot_keys.record_large(key, reply_bytes);
         }
-        self.latencies.complete(&start, reply_bytes);
+        self.recorder.requests.complete(&start, reply_bytes);
         let elapsed = self.now.saturating_duration_since(start.at);
         let is_slow = self.has_waited_long(elapsed);
         let is_large = self.settings.large_reply.is_some_and(|limit| reply_bytes > limit);

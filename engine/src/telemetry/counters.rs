@@ -1,9 +1,12 @@
 //! The counters of a core, for `INFO` and the metrics.
 
-use super::error_counts::ErrorCounts;
-use super::waits::Waits;
+use std::time::Duration;
 
-/// The counters of a core, for `INFO` and the metrics.
+use gridkv_core::machine::QueueLengths;
+
+use super::error_counts::ErrorCounts;
+
+/// Totals since startup or `CONFIG RESETSTAT`, for one or more cores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counters {
     pub(crate) connections_received: u64,
@@ -25,7 +28,6 @@ pub(crate) struct Counters {
     pub(crate) sleeps: u64,
     /// Time spent in event loop iterations that had work, in nanoseconds.
     pub(crate) busy_nanos: u64,
-    /// Time that requests spent waiting.
     pub(crate) waits: Waits,
 }
 
@@ -47,5 +49,30 @@ impl Counters {
         self.sleeps += other.sleeps;
         self.busy_nanos += other.busy_nanos;
         self.waits.add(&other.waits);
+    }
+}
+
+/// The reported names of the fields of [`QueueLengths`].
+const WAIT_CAUSES: [&str; 4] = ["core", "disk", "log", "nodes"];
+
+/// The total time that requests spent waiting, in nanoseconds by cause.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Waits([u64; WAIT_CAUSES.len()]);
+
+impl Waits {
+    /// Adds `elapsed` for each request in `queues`.
+    #[inline]
+    pub(crate) fn record(&mut self, queues: QueueLengths, elapsed: Duration) {
+        let QueueLengths { cores, disk, log, replicas } = queues;
+        let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
+        self.add(&Self([cores, disk, log, replicas].map(|len| nanos.saturating_mul(len as u64))));
+    }
+
+    fn add(&mut self, other: &Self) {
+        self.0.iter_mut().zip(other.0).for_each(|(sum, nanos)| *sum = sum.saturating_add(nanos));
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&'static str, Duration)> {
+        WAIT_CAUSES.into_iter().zip(self.0.map(Duration::from_nanos))
     }
 }

@@ -13,7 +13,6 @@ use gridkv_storage::LogStats;
 use crate::api::handle::Handle;
 use crate::backup::remote::UploadMetrics;
 use crate::runtime::state::CoreMetrics;
-use crate::telemetry::waits::Waits;
 
 /// Metrics summed over all cores.
 pub(crate) struct Totals {
@@ -227,9 +226,8 @@ fn write_loop_timings(out: &mut String, all: &CoreMetrics) {
     let name = "wait_seconds_total";
     let help = "Total time that requests spent waiting, by reason.";
     let _ = writeln!(out, "# HELP gridkv_{name} {help}\n# TYPE gridkv_{name} counter");
-    for (reason, key) in Waits::REASONS {
-        let waited = all.counters.waits.get(key).as_secs_f64();
-        let _ = writeln!(out, "gridkv_{name}{{for=\"{reason}\"}} {waited}");
+    for (reason, waited) in all.counters.waits.iter() {
+        let _ = writeln!(out, "gridkv_{name}{{for=\"{reason}\"}} {}", waited.as_secs_f64());
     }
     let name = "turn_seconds_max";
     let help = "Longest event loop iteration in at least the last ten seconds, by its main cause.";

@@ -1,13 +1,12 @@
-//! Counters and recorders that each core keeps, and their export as metrics and traces.
+//! The [counters] and the [recorder] of each core, and their export as metrics and traces.
 
 pub(crate) mod counters;
 pub(crate) mod error_counts;
-pub(crate) mod loop_timings;
 pub(crate) mod metrics;
 #[cfg(feature = "otlp")]
 pub(crate) mod otlp;
-pub(crate) mod rates;
+pub(crate) mod recorder;
 #[cfg(feature = "node")]
 pub(crate) mod requests;
-pub(crate) mod spikes;
-pub(crate) mod waits;
+pub(crate) mod stalls;
+mod windows;

@@ -238,7 +238,7 @@ fn oversized_values_are_named_and_skipped() {
     let node = Node::open(with(builder(SHAPES[1]), "max_value", "100KiB"));
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("dump.rdb");
-    let (mut writer, mut file) = (gridkv::rdb::Writer::default(), Vec::new());
+    let (mut writer, mut file) = (gridkv_core::rdb::Writer::default(), Vec::new());
     writer.begin(&mut file);
     for number in 0..2_000 {
         let len = if number % 1_000 == 7 { 200 << 10 } else { 10 };

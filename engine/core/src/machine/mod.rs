@@ -64,7 +64,7 @@ pub enum CoreOutput {
 }
 
 /// The number of pending requests, by the resource that they wait for.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct QueueLengths {
     /// Waiting for other cores.
     pub cores: usize,

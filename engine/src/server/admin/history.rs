@@ -17,7 +17,7 @@ use crate::peers::status::Status;
 use crate::runtime::clock::wall_time;
 use crate::server::commands::latency::request_stats;
 use crate::telemetry::metrics::Totals;
-use crate::telemetry::requests::latencies::{CommandLatency, RequestStats};
+use crate::telemetry::requests::{CommandLatency, RequestStats};
 
 /// Interval between samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);

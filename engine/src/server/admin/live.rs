@@ -70,7 +70,7 @@ async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     let overview = Overview::collect(handle).await?;
     let lossy_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let slow = |runtime: &mut ServerCore| {
-        let entries = runtime.state.slowlog.entries(LogKind::Slow);
+        let entries = runtime.state.recorder.requests.slowlog.entries(LogKind::Slow);
         entries.take(ROW_COUNT).cloned().collect::<Vec<SlowEntry>>()
     };
     let mut slow: Vec<SlowEntry> = handle.on_all_cores(slow).await?.into_iter().flatten().collect();

@@ -15,8 +15,7 @@ use crate::runtime::clock::wall_time;
 use crate::server::driver::ServerCore;
 use crate::server::metrics::{cpu_seconds, peak_resident_bytes, total_memory_bytes};
 use crate::telemetry::metrics::{Totals, resident_bytes, space_amplification};
-use crate::telemetry::requests::latencies::RequestStats;
-use crate::telemetry::waits::Waits;
+use crate::telemetry::requests::RequestStats;
 
 /// `INFO [section ...]`
 pub(super) fn info(call: TaskCall) -> Task {
@@ -278,8 +277,7 @@ fn info_stats(report: &mut String, call: &TaskCall, metrics: &InfoData) {
 /// Writes the waiting times and the longest event loop iterations by cause, which have no Redis
 /// equivalent.
 fn info_event_loop(report: &mut String, _: &TaskCall, metrics: &InfoData) {
-    for (reason, key) in Waits::REASONS {
-        let waited = metrics.totals.all.counters.waits.get(key);
+    for (reason, waited) in metrics.totals.all.counters.waits.iter() {
         line(report, &format!("gridkv_wait_usec_{reason}"), waited.as_micros());
     }
     for (cause, took) in metrics.totals.all.longest.iter() {

@@ -20,7 +20,8 @@ const COUNT: usize = 10;
 
 /// Returns the keys that this node's clients request most often.
 pub(crate) async fn hot_keys(handle: &Handle, count: usize) -> Result<Vec<HotKey>, Error> {
-    let hot = |runtime: &mut ServerCore| runtime.state.hot_keys.hot(runtime.state.now);
+    let hot =
+        |runtime: &mut ServerCore| runtime.state.recorder.requests.hot_keys.hot(runtime.state.now);
     let mut by_key: BTreeMap<Vec<u8>, f64> = BTreeMap::new();
     for HotKey { key, per_second } in handle.on_all_cores(hot).await?.into_iter().flatten() {
         *by_key.entry(key).or_default() += per_second;
@@ -38,7 +39,8 @@ pub(crate) async fn big_keys(
     handle: &Handle,
     count: usize,
 ) -> Result<Vec<(Vec<u8>, usize)>, Error> {
-    let large = |runtime: &mut ServerCore| runtime.state.hot_keys.large().to_vec();
+    let large =
+        |runtime: &mut ServerCore| runtime.state.recorder.requests.hot_keys.large().to_vec();
     let per_core = handle.on_all_cores(large).await?;
     let mut by_key: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
     for (key, bytes) in per_core.into_iter().flatten() {
@@ -73,7 +75,12 @@ pub(crate) async fn big_keys(
     }
     if !deleted.is_empty() {
         let remove_deleted = move |runtime: &mut ServerCore| {
-            runtime.state.hot_keys.remove_large(|key| deleted.iter().any(|it| it == key));
+            runtime
+                .state
+                .recorder
+                .requests
+                .hot_keys
+                .remove_large(|key| deleted.iter().any(|it| it == key));
         };
         handle.on_all_cores(remove_deleted).await?;
     }

@@ -12,14 +12,14 @@ use super::TaskCall;
 use super::node::Task;
 use crate::api::handle::Handle;
 use crate::server::driver::ServerCore;
-use crate::telemetry::requests::latencies::{CommandLatency, RequestStats};
 use crate::telemetry::requests::slowlog::{LogKind, SlowEntry};
-use crate::telemetry::spikes::Spikes;
+use crate::telemetry::requests::{CommandLatency, RequestStats};
+use crate::telemetry::stalls::Spikes;
 
 /// Returns the command latencies, summed over all cores.
 pub(crate) async fn request_stats(handle: &Handle) -> Result<RequestStats, Error> {
     let cores = handle
-        .on_all_cores(|runtime: &mut ServerCore| runtime.state.latencies.request_stats().clone())
+        .on_all_cores(|runtime: &mut ServerCore| runtime.state.recorder.requests.stats.clone())
         .await?;
     let mut all = RequestStats::default();
     cores.iter().for_each(|core| all.add(core));
@@ -27,8 +27,8 @@ pub(crate) async fn request_stats(handle: &Handle) -> Result<RequestStats, Error
 }
 
 async fn spikes(handle: &Handle) -> Result<Spikes, Error> {
-    let cores =
-        handle.on_all_cores(|runtime: &mut ServerCore| runtime.state.timings.spikes()).await?;
+    let copy = |core: &mut ServerCore| core.state.recorder.stalls.spikes.borrow().clone();
+    let cores = handle.on_all_cores(copy).await?;
     let mut all = Spikes::default();
     cores.iter().for_each(|core| all.merge(core));
     Ok(all)
@@ -91,17 +91,16 @@ fn write_buckets(reply: &mut Reply<'_>, times: &CommandLatency) {
 /// `LATENCY LATEST`
 pub(crate) fn latest(call: TaskCall) -> Task {
     Box::pin(async move {
-        let spikes = spikes(&call.handle).await?;
-        let events: Vec<_> = spikes.iter().collect();
+        let Spikes(events) = spikes(&call.handle).await?;
         call.reply(|reply| {
             reply.array(events.len());
             for (cause, spikes) in events {
                 let last = spikes.back().expect("a listed cause has a spike");
-                let longest = spikes.iter().map(|it| it.took).max().unwrap_or_default();
+                let longest = spikes.iter().map(|it| it.elapsed).max().unwrap_or_default();
                 reply.array(4);
                 reply.bulk(cause.as_bytes());
                 reply.integer(number(last.second));
-                reply.integer(number(last.took.as_millis()));
+                reply.integer(number(last.elapsed.as_millis()));
                 reply.integer(number(longest.as_millis()));
             }
         });
@@ -114,13 +113,13 @@ pub(crate) fn history(call: TaskCall) -> Task {
     Box::pin(async move {
         let spikes = spikes(&call.handle).await?;
         let event = text(&call.arguments[2]);
-        let found = spikes.iter().find(|(cause, _)| *cause == event).map(|(_, spikes)| spikes);
+        let found = spikes.0.get(event.as_str());
         call.reply(|reply| {
             reply.array(found.map_or(0, std::collections::VecDeque::len));
             for spike in found.into_iter().flatten() {
                 reply.array(2);
                 reply.integer(number(spike.second));
-                reply.integer(number(spike.took.as_millis()));
+                reply.integer(number(spike.elapsed.as_millis()));
             }
         });
         Ok(())
@@ -132,10 +131,11 @@ pub(crate) fn reset(call: TaskCall) -> Task {
     Box::pin(async move {
         let events: Vec<String> = call.arguments[2..].iter().map(|it| text(it)).collect();
         let clear_spikes = move |runtime: &mut ServerCore| {
-            runtime
-                .state
-                .timings
-                .remove_spikes(|it| events.is_empty() || events.iter().any(|e| e == it))
+            let is_selected =
+                |cause: &str| events.is_empty() || events.iter().any(|it| it == cause);
+            let Spikes(spikes) = &mut *runtime.state.recorder.stalls.spikes.borrow_mut();
+            let removed = spikes.extract_if(.., |cause, _| is_selected(cause));
+            removed.map(|(cause, _)| cause).collect::<Vec<_>>()
         };
         let mut cleared: Vec<_> =
             call.handle.on_all_cores(clear_spikes).await?.into_iter().flatten().collect();
@@ -158,8 +158,8 @@ pub(crate) fn doctor(call: TaskCall) -> Task {
             call.reply(|reply| reply.verbatim(*b"txt", off.as_bytes()));
             return Ok(());
         };
-        for (cause, spikes) in spikes.iter() {
-            let longest = spikes.iter().map(|it| it.took).max().unwrap_or_default();
+        for (cause, spikes) in spikes.0 {
+            let longest = spikes.iter().map(|it| it.elapsed).max().unwrap_or_default();
             let _ = writeln!(
                 report,
                 "{cause}: {} latency spikes above {threshold:?}, the longest {longest:.0?}. {}",
@@ -233,7 +233,7 @@ fn entry_count(arg: &[u8]) -> Result<usize, Failure> {
 
 async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result<(), Failure> {
     let entries = move |runtime: &mut ServerCore| {
-        runtime.state.slowlog.entries(kind).cloned().collect::<Vec<_>>()
+        runtime.state.recorder.requests.slowlog.entries(kind).cloned().collect::<Vec<_>>()
     };
     let mut all: Vec<SlowEntry> =
         call.handle.on_all_cores(entries).await?.into_iter().flatten().collect();
@@ -261,7 +261,9 @@ pub(crate) fn log_len(call: TaskCall) -> Task {
         let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| kind_of(arg))?;
         let lens = call
             .handle
-            .on_all_cores(move |runtime: &mut ServerCore| runtime.state.slowlog.len(kind))
+            .on_all_cores(move |runtime: &mut ServerCore| {
+                runtime.state.recorder.requests.slowlog.len(kind)
+            })
             .await?;
         call.reply(|reply| reply.integer(len_integer(lens.into_iter().sum())));
         Ok(())
@@ -273,7 +275,9 @@ pub(crate) fn log_reset(call: TaskCall) -> Task {
     Box::pin(async move {
         let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| kind_of(arg))?;
         call.handle
-            .on_all_cores(move |runtime: &mut ServerCore| runtime.state.slowlog.clear(kind))
+            .on_all_cores(move |runtime: &mut ServerCore| {
+                runtime.state.recorder.requests.slowlog.clear(kind)
+            })
             .await?;
         call.reply_ok();
         Ok(())

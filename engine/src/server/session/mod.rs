@@ -42,7 +42,7 @@ use self::transaction::Steps;
 use super::secure::Seal;
 use crate::server::state::ServerState;
 use crate::server::state::Sizes;
-use crate::telemetry::requests::latencies::{HeldRequests, RequestStart};
+use crate::telemetry::requests::{HeldRequests, RequestStart};
 
 pub(crate) use self::client::{Client, ReplyMode};
 
@@ -461,12 +461,16 @@ impl Session {
             self.check_and_admit(state, (command, parsed.token), &arguments, request.len());
             let reply_bytes = self.replies.len().saturating_sub(bytes_before);
             let has_failed = state.counters.errors.total > errors_before;
-            state.latencies.end(request.len(), reply_bytes, has_failed);
+            state.recorder.requests.end(request.len(), reply_bytes, has_failed);
             let sizes = Sizes { request_bytes: request.len(), reply_bytes };
             state.log_if_large(sizes, &arguments, &self.client);
             if let Some(key) = arguments.get(command.keys.first).filter(|_| command.keys.first > 0)
             {
-                state.hot_keys.record(parsed.token, key, reply_bytes.max(request.len()));
+                state.recorder.requests.hot_keys.record(
+                    parsed.token,
+                    key,
+                    reply_bytes.max(request.len()),
+                );
             }
             if let Some(piecewise) = &mut self.piecewise {
                 // The request stays at the front of the input until it is complete.
@@ -496,7 +500,7 @@ impl Session {
         {
             self.deny(state, denied);
         } else {
-            state.latencies.begin(command);
+            state.recorder.requests.begin(command);
             let header = self.header(command, token);
             if self.client.tracking.is_none() {
                 self.admit(state, header, command, arguments, request_bytes);

@@ -70,7 +70,7 @@ impl Session {
         self.run(state, header, arguments);
         let took = start.elapsed();
         state.core.effort().add_time(took);
-        state.timings.record_command(command.name, took);
+        state.recorder.stalls.record_command(command.name, took);
         state.log_if_slow(took, arguments, &self.client);
     }
 
@@ -112,7 +112,8 @@ impl Session {
         part_count: u32,
         args: &[&[u8]],
     ) -> ReplySlot {
-        let (protocol, request_start) = (self.client.protocol, state.latencies.defer_reply(args));
+        let (protocol, request_start) =
+            (self.client.protocol, state.recorder.requests.defer_reply(args));
         let sequence =
             self.replies.wait(gather, protocol, part_count, self.is_mute(), request_start);
         self.reply_slot(sequence)
@@ -282,7 +283,7 @@ impl Session {
             self.replies.buffer().truncate(start);
         }
         if let Some(hold) = hold {
-            self.replies.hold(start, hold, state.latencies.held());
+            self.replies.hold(start, hold, state.recorder.requests.held());
         }
     }
 

@@ -15,6 +15,8 @@ use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
 
+use crate::telemetry::windows::Windows;
+
 /// One request in this many is sampled, on average.
 pub(crate) const SAMPLED_ONE_IN: u32 = 32;
 const KEY_COUNT: usize = 64;
@@ -27,7 +29,6 @@ const LARGE_COUNT: usize = 64;
 /// Minimum size of a request or reply, in bytes, for its key to count as large.
 const LARGE_BYTES_MIN: usize = 1 << 10;
 
-/// A key and its sample count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct KeyCount {
     token: Token,
@@ -41,7 +42,6 @@ struct KeyCount {
 #[derive(Debug, Default)]
 struct Summary {
     keys: Vec<KeyCount>,
-    elapsed: Duration,
 }
 
 impl Summary {
@@ -51,15 +51,12 @@ impl Summary {
         } else if self.keys.len() < KEY_COUNT {
             self.keys.push(KeyCount { token, key: key.to_vec(), count: 1, error: 0 });
         } else {
-            let smallest = self
-                .keys
-                .iter_mut()
-                .min_by_key(|it| it.count)
-                .expect("the list of hot keys is full");
-            (smallest.token, smallest.error, smallest.count) =
-                (token, smallest.count, smallest.count + 1);
-            smallest.key.clear();
-            smallest.key.extend_from_slice(key);
+            let rarest = self.keys.iter_mut().min_by_key(|it| it.count).expect("keys is full");
+            rarest.token = token;
+            rarest.error = rarest.count;
+            rarest.count += 1;
+            rarest.key.clear();
+            rarest.key.extend_from_slice(key);
         }
     }
 }
@@ -77,9 +74,7 @@ pub(crate) struct HotKeys {
     /// Number of requests to skip before the next sample.
     skip: u32,
     random: fastrand::Rng,
-    current: Summary,
-    previous: Summary,
-    started_at: Instant,
+    windows: Windows<Summary>,
     /// Keys, each with the size in bytes of its largest request or reply.
     large: Vec<(Vec<u8>, usize)>,
     /// The size in bytes that a key needs to enter the list of the largest.
@@ -91,9 +86,7 @@ impl HotKeys {
         Self {
             skip: 0,
             random: fastrand::Rng::new(),
-            current: Summary::default(),
-            previous: Summary::default(),
-            started_at: now,
+            windows: Windows::new(now),
             large: Vec::new(),
             large_min: LARGE_BYTES_MIN,
         }
@@ -103,7 +96,7 @@ impl HotKeys {
     #[inline]
     pub(crate) fn record(&mut self, token: Token, key: &[u8], bytes: usize) {
         if self.should_sample() {
-            self.current.count(token, key);
+            self.windows.current.count(token, key);
         }
         if self.is_large(bytes) {
             self.record_large(key, bytes);
@@ -112,10 +105,9 @@ impl HotKeys {
 
     /// Records an already sampled request that represents `count` requests.
     pub(crate) fn record_sample(&mut self, token: Token, key: &[u8], count: u32) {
-        (0..count / SAMPLED_ONE_IN).for_each(|_| self.current.count(token, key));
+        (0..count / SAMPLED_ONE_IN).for_each(|_| self.windows.current.count(token, key));
     }
 
-    /// Returns true if the next request should be sampled.
     #[inline]
     fn should_sample(&mut self) -> bool {
         if self.skip > 0 {
@@ -126,22 +118,16 @@ impl HotKeys {
         true
     }
 
-    /// Starts a new summary if the window has elapsed. Called on every tick.
-    pub(crate) fn tick(&mut self, now: Instant) {
-        let elapsed = now.saturating_duration_since(self.started_at);
-        if elapsed >= WINDOW {
-            self.previous = std::mem::take(&mut self.current);
-            self.previous.elapsed = elapsed;
-            self.started_at = now;
-        }
+    pub(crate) fn rotate(&mut self, now: Instant) {
+        self.windows.rotate(now, WINDOW);
     }
 
     /// Returns the hottest keys in descending order.
     pub(crate) fn hot(&self, now: Instant) -> Vec<HotKey> {
-        let elapsed = now.saturating_duration_since(self.started_at) + self.previous.elapsed;
+        let elapsed = now.saturating_duration_since(self.windows.previous_start);
         let seconds = elapsed.as_secs_f64().max(0.1);
         let mut hot: Vec<HotKey> = Vec::new();
-        let tracked = self.current.keys.iter().chain(&self.previous.keys);
+        let tracked = self.windows.current.keys.iter().chain(&self.windows.previous.keys);
         for KeyCount { key, count, error, .. } in
             tracked.filter(|it| it.count - it.error >= SAMPLES_MIN)
         {
@@ -212,14 +198,14 @@ mod tests {
             }
         };
         send_requests(&mut hot, 500_000);
-        hot.tick(start + WINDOW);
+        hot.rotate(start + WINDOW);
         send_requests(&mut hot, 500_000);
         let found = hot.hot(start + 2 * WINDOW);
         assert_eq!(found[0].key, b"hot");
         assert!((8_000.0..14_000.0).contains(&found[0].per_second), "{:?}", found[0]);
         assert!(found.len() <= 2 * KEY_COUNT);
-        hot.tick(start + 2 * WINDOW);
-        hot.tick(start + 3 * WINDOW);
+        hot.rotate(start + 2 * WINDOW);
+        hot.rotate(start + 3 * WINDOW);
         assert_eq!(hot.hot(start + 3 * WINDOW), []);
     }
 

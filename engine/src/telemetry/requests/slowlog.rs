@@ -70,18 +70,17 @@ impl Slowlog {
         arguments: &[&[u8]],
         client: (String, Vec<u8>),
     ) {
-        let mut truncated: Vec<Vec<u8>> =
-            arguments.iter().take(ARGUMENT_COUNT_MAX).map(|argument| shorten(argument)).collect();
+        let mut logged: Vec<Vec<u8>> =
+            arguments.iter().take(ARGUMENT_COUNT_MAX).map(|it| truncated(it, it.len())).collect();
         if arguments.len() > ARGUMENT_COUNT_MAX {
             let omitted = arguments.len() - ARGUMENT_COUNT_MAX + 1;
-            truncated[ARGUMENT_COUNT_MAX - 1] =
-                format!("... ({omitted} more arguments)").into_bytes();
+            logged[ARGUMENT_COUNT_MAX - 1] = format!("... ({omitted} more arguments)").into_bytes();
         }
         let (client_address, client_name) = client;
         let log = &mut self.0[kind as usize];
         let id = log.next_id;
         log.next_id += 1;
-        let entry = SlowEntry { id, at, amount, arguments: truncated, client_address, client_name };
+        let entry = SlowEntry { id, at, amount, arguments: logged, client_address, client_name };
         log.entries.push_front(entry);
         log.entries.truncate(entry_count_max);
     }
@@ -99,14 +98,13 @@ impl Slowlog {
     }
 }
 
-fn shorten(argument: &[u8]) -> Vec<u8> {
-    if argument.len() <= ARGUMENT_BYTES_MAX {
-        return argument.to_vec();
+/// Formats an argument of `len` bytes that starts with `prefix`, noting how much is omitted.
+pub(super) fn truncated(prefix: &[u8], len: usize) -> Vec<u8> {
+    let mut shown = prefix[..prefix.len().min(ARGUMENT_BYTES_MAX)].to_vec();
+    if len > shown.len() {
+        shown.extend_from_slice(format!("... ({} more bytes)", len - shown.len()).as_bytes());
     }
-    let mut short = argument[..ARGUMENT_BYTES_MAX].to_vec();
-    let omitted = argument.len() - ARGUMENT_BYTES_MAX;
-    short.extend_from_slice(format!("... ({omitted} more bytes)").as_bytes());
-    short
+    shown
 }
 
 #[cfg(test)]

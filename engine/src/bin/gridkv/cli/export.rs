@@ -7,8 +7,8 @@ use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command};
 use gridkv::WallTime;
-use gridkv::rdb::{Entries, Value};
 use gridkv_cluster::hash::Fields;
+use gridkv_core::rdb::{Entries, Value};
 
 use super::admin::node_flag;
 use super::target::open;

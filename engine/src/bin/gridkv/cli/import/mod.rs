@@ -18,11 +18,11 @@ use std::process::ExitCode;
 use std::time::SystemTime;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
-use gridkv::rdb::{Value, dump};
 use gridkv::{KEY_BYTES_MAX, ValueType, WallTime};
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{ShardRange, TokenKey};
 use gridkv_core::aof::{OutOfMemory, Recovered, RecoveredKey, Replay};
+use gridkv_core::rdb::{Value, dump};
 use gridkv_storage::{Eviction, MemoryStorage, Options, Tombstones};
 
 use self::source::Source;
