@@ -43,13 +43,13 @@ fn main() -> Result<(), Failure> {
         let store = engine.handle().blocking();
         let set = |shard: &mut Shard, key: &[u8]| shard.set(key, &[7; 100]);
         let get = |shard: &mut Shard, key: &[u8]| shard.get(key).map(drop);
-        let counted = [
-            counted(&store, *b"key:", set)?,
-            counted(&store, *b"key:", set)?,
-            counted(&store, *b"key:", get)?,
-            counted(&store, *b"non:", get)?,
+        let cells = [
+            measure(&store, *b"key:", set)?,
+            measure(&store, *b"key:", set)?,
+            measure(&store, *b"key:", get)?,
+            measure(&store, *b"non:", get)?,
         ];
-        println!("| `{backend}` | {} |", counted.join(" | "));
+        println!("| `{backend}` | {} |", cells.join(" | "));
         engine.shutdown()?;
         if data.exists() {
             std::fs::remove_dir_all(&data)?;
@@ -58,8 +58,8 @@ fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Runs `work` for each key and formats the mean allocation count and bytes per operation.
-fn counted(
+/// Runs `operation` on each key and formats the mean allocation count and bytes per operation.
+fn measure(
     store: &Blocking,
     kind: [u8; 4],
     work: fn(&mut Shard, &[u8]) -> Result<(), Error>,
@@ -67,9 +67,10 @@ fn counted(
     let region = Region::new(ALLOCATOR);
     let mut done = 0;
     while done < KEY_COUNT {
+        let end = (done + BATCH).min(KEY_COUNT);
         // The engine has one core with one shard, which owns every key.
         done = store.run_on("", move |shard| {
-            for number in done..(done + BATCH).min(KEY_COUNT) {
+            for number in done..end {
                 match work(shard, &key_of(kind, number)) {
                     Ok(()) => {}
                     // Backpressure: return so that the store can flush, then resume at this key.
@@ -77,7 +78,7 @@ fn counted(
                     Err(error) => return Err(error),
                 }
             }
-            Ok((done + BATCH).min(KEY_COUNT))
+            Ok(end)
         })??;
     }
     let change = region.change();

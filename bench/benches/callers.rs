@@ -29,10 +29,17 @@ const TIME: Duration = Duration::from_millis(400);
 const SHARED_BYTES: usize = 64 << 20;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
-/// A per-thread store client. Writes the key if the flag is true and reads it otherwise.
-type Caller = Box<dyn FnMut(&[u8], bool) -> Result<Option<Vec<u8>>> + Send>;
+/// A per-thread store client. Returns the value for a read and `None` for a write.
+type Caller = Box<dyn FnMut(&[u8], Op) -> Result<Option<Vec<u8>>> + Send>;
+/// Creates clients of one store.
 type Store = Box<dyn Fn() -> Result<Caller> + Sync>;
 type Part = fn() -> Result<()>;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Op {
+    Get,
+    Set,
+}
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
@@ -69,10 +76,11 @@ fn store<S: Clone + Send + Sync + 'static>(
     set: impl Fn(&S, &[u8]) -> Result<()> + Copy + Send + Sync + 'static,
 ) -> Store {
     Box::new(move || {
-        let own = shared.clone();
-        Ok(Box::new(
-            move |key, writes| if writes { set(&own, key).map(|()| None) } else { get(&own, key) },
-        ))
+        let client = shared.clone();
+        Ok(Box::new(move |key, op| match op {
+            Op::Get => get(&client, key),
+            Op::Set => set(&client, key).map(|()| None),
+        }))
     })
 }
 
@@ -103,9 +111,9 @@ fn peers(directory: &std::path::Path) -> Result<Vec<(&'static str, Store)>> {
         std::sync::Arc::new(
             redb::Builder::new().create_with_backend(redb::backends::InMemoryBackend::new())?,
         ),
-        |it, key| Ok(it.begin_read()?.open_table(TABLE)?.get(key)?.map(|it| it.value().to_vec())),
-        |it, key| {
-            let writing = it.begin_write()?;
+        |db, key| Ok(db.begin_read()?.open_table(TABLE)?.get(key)?.map(|it| it.value().to_vec())),
+        |db, key| {
+            let writing = db.begin_write()?;
             writing.open_table(TABLE)?.insert(key, &VALUE[..])?;
             Ok(writing.commit()?)
         },
@@ -120,7 +128,7 @@ fn peers(directory: &std::path::Path) -> Result<Vec<(&'static str, Store)>> {
     peers.extend(redis(&directory.join("socket")).map(|store| ("Redis", store)));
     for (_, store) in &peers {
         let mut call = store()?;
-        (0..KEY_COUNT).try_for_each(|number| call(&key(number), true).map(drop))?;
+        (0..KEY_COUNT).try_for_each(|number| call(&key(number), Op::Set).map(drop))?;
     }
     Ok(peers)
 }
@@ -141,12 +149,9 @@ fn redis(socket: &std::path::Path) -> Option<Store> {
     }
     Some(Box::new(move || {
         let mut connection = server.1.get_connection()?;
-        Ok(Box::new(move |key, writes| {
-            Ok(if writes {
-                connection.set(key, &VALUE[..]).map(|()| None)?
-            } else {
-                connection.get(key)?
-            })
+        Ok(Box::new(move |key, op| match op {
+            Op::Get => Ok(connection.get(key)?),
+            Op::Set => Ok(connection.set(key, &VALUE[..]).map(|()| None)?),
         }))
     }))
 }
@@ -167,9 +172,11 @@ fn header(title: &str, columns: &[&str]) {
     println!("\n| {title} | {} |\n|---|{}", columns.join(" | "), "---:|".repeat(columns.len()));
 }
 
+/// Prints two rows: one on an idle machine, and one with a busy loop pinned to each CPU.
 fn quiet_and_busy(name: &str, mut round: impl FnMut() -> Result<Vec<f64>>) -> Result<()> {
     row(name, &mut round)?;
-    let (is_over, allowed) = (&AtomicBool::new(false), rustix::thread::sched_getaffinity(None)?);
+    let is_over = &AtomicBool::new(false);
+    let allowed = rustix::thread::sched_getaffinity(None)?;
     std::thread::scope(|scope| {
         for cpu in (0..rustix::thread::CpuSet::MAX_CPU).filter(|cpu| allowed.is_set(*cpu)) {
             scope.spawn(move || {
@@ -199,8 +206,9 @@ fn throughput(store: &Store, load: Load) -> Result<f64> {
     let run = || -> Result<f64> {
         let (mut call, mut rng, mut count) = (store()?, Rng::new(), 0_u32);
         while count % 64 != 0 || started.elapsed() < TIME {
-            let writes = rng.u8(..100) < load.write_percent;
-            assert!(black_box(call(&key(rng.u64(..load.key_count)), writes)?).is_some() || writes);
+            let op = if rng.u8(..100) < load.write_percent { Op::Set } else { Op::Get };
+            let value = black_box(call(&key(rng.u64(..load.key_count)), op)?);
+            assert!(value.is_some() || op == Op::Set);
             count += 1;
         }
         Ok(count.into())
@@ -213,8 +221,8 @@ fn throughput(store: &Store, load: Load) -> Result<f64> {
 }
 
 fn threads() -> Result<()> {
-    let (directory, with, without) =
-        (tempfile::tempdir()?, open(SHARED_BYTES, KEY_COUNT)?, open(0, KEY_COUNT)?);
+    let directory = tempfile::tempdir()?;
+    let (with, without) = (open(SHARED_BYTES, KEY_COUNT)?, open(0, KEY_COUNT)?);
     let parked = open_with(Engine::builder().idle(gridkv::Idle::Park), KEY_COUNT)?;
     let mut stores = vec![
         ("GridKV", gridkv(&with)),
@@ -251,7 +259,7 @@ async fn task(mut call: Call, until: Instant) -> Result<Histogram<u32>> {
             match &mut call {
                 Call::Get(store) => drop(black_box(store.get(key).await?)),
                 Call::Increment(store) => drop(store.increment(&key[1..], 1).await?),
-                Call::Peer(get) => drop(black_box(get(&key, false)?)),
+                Call::Peer(get) => drop(black_box(get(&key, Op::Get)?)),
             }
             latencies.record(started.elapsed().as_nanos().try_into()?)?;
         }
@@ -260,8 +268,8 @@ async fn task(mut call: Call, until: Instant) -> Result<Histogram<u32>> {
 }
 
 fn tasks() -> Result<()> {
-    let (engine, runtime) =
-        (open(SHARED_BYTES, KEY_COUNT)?, tokio::runtime::Builder::new_multi_thread().build()?);
+    let engine = open(SHARED_BYTES, KEY_COUNT)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().build()?;
     header("tokio tasks", &["1,000 calls/s", "p50, ns", "p99, ns"]);
     let measure = |name: &str, count: usize, call: &dyn Fn() -> Result<Call>| {
         quiet_and_busy(&format!("{name} from {count}"), || {
@@ -291,11 +299,12 @@ fn on_core() -> Result<()> {
     const COUNT: u32 = 1_000_000;
     let engines = [open(SHARED_BYTES, KEY_COUNT)?, open(0, KEY_COUNT)?];
     header("on the core, ns", &["with `shared_reads`", "without"]);
-    for name in ["get", "set"] {
+    for (name, op) in [("get", Op::Get), ("set", Op::Set)] {
         let run = move |shard: &mut Shard| -> Result<f64> {
-            let (mut rng, started, writes) = (Rng::new(), Instant::now(), name == "set");
+            let mut rng = Rng::new();
+            let started = Instant::now();
             for key in (0..COUNT).map(|_| key(rng.u64(..KEY_COUNT))) {
-                if writes {
+                if op == Op::Set {
                     shard.set(&key, &VALUE)?;
                 } else {
                     black_box(shard.get(&key)?);
@@ -318,8 +327,10 @@ fn large() -> Result<()> {
     for thread_count in [1, 8] {
         let load = Load { thread_count, write_percent: 0, key_count };
         quiet_and_busy(&format!("threads: {thread_count}"), || {
-            let (before, shared) = (hit_count()?, throughput(&gridkv(&with), load)?);
-            let percent = (hit_count()? - before) / (shared * 10.0 * TIME.as_secs_f64());
+            let hits_before = hit_count()?;
+            let shared = throughput(&gridkv(&with), load)?;
+            let read_count = shared * 1e3 * TIME.as_secs_f64();
+            let percent = 100.0 * (hit_count()? - hits_before) / read_count;
             Ok(vec![shared, throughput(&gridkv(&without), load)?, percent])
         })?;
     }

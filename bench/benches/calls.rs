@@ -63,7 +63,7 @@ fn main() -> Result<(), Failure> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "| call | idle | p50 | p99 | p99.9 |\n| --- | --- | ---: | ---: | ---: |")?;
     for (name, rounds) in rows {
-        let of = |permille: usize| {
+        let median = |permille: usize| {
             let mut values: Vec<u64> = rounds
                 .iter()
                 .map(|it| it[(it.len() * permille / 1_000).min(it.len() - 1)])
@@ -71,20 +71,20 @@ fn main() -> Result<(), Failure> {
             values.sort_unstable();
             values[values.len() / 2]
         };
-        writeln!(out, "| {name} | {} | {} | {} |", of(500), of(990), of(999))?;
+        writeln!(out, "| {name} | {} | {} | {} |", median(500), median(990), median(999))?;
     }
     Ok(())
 }
 
 /// Measures the latency of each call, using a different key every time.
-fn timed<E>(
+fn timed<T, E>(
     keys: &[Vec<u8>],
-    mut call: impl FnMut(&[u8]) -> Result<(), E>,
+    mut call: impl FnMut(&[u8]) -> Result<T, E>,
 ) -> Result<Latencies, E> {
     let mut latencies = Vec::with_capacity(CALLS);
     for key in order(keys) {
         let started = Instant::now();
-        call(key)?;
+        black_box(call(key)?);
         latencies.push(nanos(started));
     }
     Ok(latencies)
@@ -115,10 +115,7 @@ fn call_engine(
     let engine = Engine::builder().storage("memory").cores(1).idle(idle).open()?;
     let (store, blocking) = (engine.handle(), engine.handle().blocking());
     keys.iter().try_for_each(|key| blocking.set(key, VALUE))?;
-    note(
-        "`Blocking::get`",
-        timed(keys, |key| blocking.get(key).map(|value| drop(black_box(value))))?,
-    );
+    note("`Blocking::get`", timed(keys, |key| blocking.get(key))?);
     note("`Blocking::set`", timed(keys, |key| blocking.set(key, VALUE))?);
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
     let awaited = runtime.block_on(async {
@@ -170,11 +167,7 @@ fn call_own_core(keys: &[Vec<u8>], note: &mut dyn FnMut(&str, Latencies)) -> Res
     let local = core.local().clone();
     let set = |key: &[u8]| local.with(key, |shard| shard.set(key, &VALUE))?;
     keys.iter().try_for_each(|key| set(key))?;
-    let get = |key: &[u8]| {
-        let value = local.with(key, |shard| shard.get(key).map(|it| it.map(<[u8]>::to_vec)))??;
-        drop(black_box(value));
-        Ok::<_, Error>(())
-    };
+    let get = |key: &[u8]| local.with(key, |shard| shard.get(key).map(|it| it.map(Vec::from)))?;
     note("`LocalCore`: get", timed(keys, get)?);
     note("`LocalCore`: set", timed(keys, set)?);
     note("`LocalCore::poll`, idle", timed(keys, |_| core.poll().map(drop))?);
@@ -211,9 +204,7 @@ fn call_others(keys: &[Vec<u8>], note: &mut dyn FnMut(&str, Latencies)) -> Resul
     }
     writing.commit()?;
     let items = database.begin_read()?.open_table(table)?;
-    let get = |key: &[u8]| {
-        items.get(key).map(|value| drop(black_box(value.map(|it| it.value().to_vec()))))
-    };
+    let get = |key: &[u8]| items.get(key).map(|value| value.map(|it| it.value().to_vec()));
     note("redb, in memory: get", timed(keys, get)?);
 
     let directory = tempfile::tempdir()?;
@@ -222,10 +213,7 @@ fn call_others(keys: &[Vec<u8>], note: &mut dyn FnMut(&str, Latencies)) -> Resul
     for key in keys {
         items.insert(&key[..], VALUE)?;
     }
-    note(
-        "fjall, not synced: get",
-        timed(keys, |key| items.get(key).map(|value| drop(black_box(value))))?,
-    );
+    note("fjall, not synced: get", timed(keys, |key| items.get(key))?);
     note("fjall, not synced: set", timed(keys, |key| items.insert(key, VALUE))?);
     Ok(())
 }

@@ -27,10 +27,8 @@ use std::time::{Duration, Instant as Clock};
 use criterion::{BenchmarkId, Criterion, Throughput};
 use gridkv::storage::disk::{Faults, IoPort, SharedSpace, SimulatedDisk, probe};
 use gridkv::storage::file::{FileStorage, Setup};
-use gridkv::storage::{
-    DiskOptions, Durability, Error, Eviction, Options, Registry, Storage, Tombstones,
-};
-use gridkv_cluster::{Instant, Mutation, NodeId, ShardRange, Timestamp, Version, WallTime};
+use gridkv::storage::{DiskOptions, Durability, Error, Options, Storage};
+use gridkv_cluster::{Instant, Mutation, NodeId, Timestamp, Version, WallTime};
 
 const MUTATION_COUNTS: [u64; 3] = [1, 16, 256];
 const KEY_COUNT: u64 = 10_000;
@@ -42,16 +40,15 @@ const CACHE_BYTES: u64 = 16 << 20;
 
 fn main() {
     let mut criterion = common::brief();
-    measure(&mut criterion, "simulated", simulated);
+    measure(&mut criterion, "simulated", simulated());
     if let Some(directory) = std::env::var_os("GRIDKV_BENCH_DIR") {
         let directory = tempfile::tempdir_in(directory).expect("GRIDKV_BENCH_DIR is writable");
-        measure(&mut criterion, "file", || on_disk(directory.path()));
+        measure(&mut criterion, "file", on_disk(directory.path()));
     }
     criterion.final_summary();
 }
 
-fn measure(criterion: &mut Criterion, name: &str, open: impl FnOnce() -> Shard) {
-    let mut shard = open();
+fn measure(criterion: &mut Criterion, name: &str, mut shard: Shard) {
     let mut group = criterion.benchmark_group(format!("group_commit/{name}"));
     for count in MUTATION_COUNTS {
         group.throughput(Throughput::Elements(count));
@@ -69,7 +66,7 @@ fn measure(criterion: &mut Criterion, name: &str, open: impl FnOnce() -> Shard) 
 /// A store and the I/O driver for its disk.
 struct Shard {
     store: Box<dyn Storage>,
-    /// The I/O port. Present only for a store on real files.
+    /// `None` on the simulated disk.
     io: Option<IoPort>,
     opened_at: Clock,
     version: u64,
@@ -115,18 +112,6 @@ impl Shard {
     }
 }
 
-fn options(disk: Option<DiskOptions>) -> Options {
-    Options {
-        token_key: common::token_key(),
-        range: ShardRange::WHOLE,
-        disk,
-        memory_bytes_max: None,
-        eviction: Eviction::Refuse,
-        tombstones: Tombstones::Drop,
-        seed: 1,
-    }
-}
-
 fn simulated() -> Shard {
     let setup = Setup {
         cache_bytes_max: CACHE_BYTES,
@@ -137,7 +122,7 @@ fn simulated() -> Shard {
         directory: "simulated".to_owned(),
     };
     let disk = SimulatedDisk::new(1, Faults::NONE);
-    let opened = FileStorage::open(disk, setup, &options(None), NOW);
+    let opened = FileStorage::open(disk, setup, &common::options(), NOW);
     Shard::new(Box::new(opened.expect("the simulated disk has no faults").0), None)
 }
 
@@ -154,9 +139,6 @@ fn on_disk(directory: &Path) -> Shard {
         sync_method,
         space: SharedSpace::default(),
     };
-    let store = Registry::default()
-        .get("file")
-        .expect("the backend is built in")
-        .open(&options(Some(disk)));
-    Shard::new(store.expect("the directory is empty"), Some(io))
+    let options = Options { disk: Some(disk), ..common::options() };
+    Shard::new(common::open("file", &options), Some(io))
 }

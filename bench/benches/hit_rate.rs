@@ -12,12 +12,12 @@
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 
-use std::io::{BufReader, Read, Write};
-use std::net::TcpStream;
+mod common;
 
 use fastrand::Rng;
-use gridkv::storage::{Eviction, Lookup, Options, Registry, Storage, Tombstones};
-use gridkv::{Mutation, NodeId, ShardRange, Timestamp, TokenKey, Version, WallTime};
+use gridkv::storage::{Eviction, Lookup, Options, Storage};
+use gridkv::{Mutation, NodeId, Timestamp, Version, WallTime};
+use redis::RedisResult;
 
 const KEY_COUNT: usize = 1_000_000;
 const REQUEST_COUNT: usize = 3_000_000;
@@ -27,10 +27,8 @@ const WARM_UP: usize = 1_000_000;
 const CACHE_BYTES: u64 = 16 << 20;
 const VALUE: [u8; 64] = [7; 64];
 const NOW: WallTime = WallTime::from_millis(1_700_000_000_000);
-/// Pipeline depth for requests to Redis.
 const BATCH: usize = 200;
 
-/// An access pattern.
 struct Pattern {
     name: &'static str,
     /// Maps a request's sequence number to its key.
@@ -90,33 +88,22 @@ fn key_of(number: u64) -> [u8; 16] {
 /// The `cache` backend and the version of its latest write.
 struct Cache {
     store: Box<dyn Storage>,
-    tokens: TokenKey,
     version: u64,
 }
 
 impl Cache {
     fn new() -> Self {
-        let tokens = TokenKey::new([7; TokenKey::BYTES]);
         let options = Options {
-            token_key: tokens.clone(),
-            range: ShardRange::WHOLE,
-            disk: None,
             memory_bytes_max: Some(CACHE_BYTES),
             eviction: Eviction::Lfu,
-            tombstones: Tombstones::Drop,
-            seed: 1,
+            ..common::options()
         };
-        let store = Registry::default()
-            .get("cache")
-            .expect("the backend is built in")
-            .open(&options)
-            .expect("the store opens");
-        Self { store, tokens, version: 0 }
+        Self { store: common::open("cache", &options), version: 0 }
     }
 
     /// Looks up `key` and writes it on a miss. Returns true on a hit.
     fn request(&mut self, key: &[u8]) -> bool {
-        let token = self.tokens.token(key);
+        let token = common::token_of(key);
         if matches!(self.store.get(token, key, NOW), Lookup::Found(_)) {
             return true;
         }
@@ -129,63 +116,37 @@ impl Cache {
 }
 
 /// A connection to a Redis server that is configured as a cache of the same size.
-struct Redis(BufReader<TcpStream>);
+struct Redis(redis::Connection);
 
 impl Redis {
-    fn connect(port: u16) -> std::io::Result<Self> {
-        let stream = TcpStream::connect(("127.0.0.1", port))?;
-        let mut redis = Self(BufReader::new(stream));
-        let commands = format!(
-            "CONFIG SET maxmemory {}\r\nCONFIG SET maxmemory-policy allkeys-lfu\r\nFLUSHALL\r\n",
-            // Exclude the memory that an empty server uses.
-            CACHE_BYTES + redis.used_bytes()?
-        );
-        redis.0.get_mut().write_all(commands.as_bytes())?;
-        for _ in 0..3 {
-            redis.line()?;
-        }
-        Ok(redis)
-    }
-
-    fn used_bytes(&mut self) -> std::io::Result<u64> {
-        self.0.get_mut().write_all(b"FLUSHALL\r\nINFO memory\r\n")?;
-        self.line()?;
-        let len = self.line()?[1..].parse().unwrap_or(0);
-        let mut report = vec![0; len + 2];
-        self.0.read_exact(&mut report)?;
-        let report = String::from_utf8_lossy(&report);
-        let used = report.lines().find_map(|line| line.strip_prefix("used_memory:"));
-        Ok(used.and_then(|used| used.parse().ok()).unwrap_or(0))
-    }
-
-    fn line(&mut self) -> std::io::Result<String> {
-        let mut line = String::new();
-        std::io::BufRead::read_line(&mut self.0, &mut line)?;
-        Ok(line.trim_end().to_owned())
+    fn connect(port: u16) -> RedisResult<Self> {
+        let mut connection = redis::Client::open(("127.0.0.1", port))?.get_connection()?;
+        redis::cmd("FLUSHALL").exec(&mut connection)?;
+        // Exclude the memory that an empty server uses.
+        let info: redis::InfoDict = redis::cmd("INFO").arg("memory").query(&mut connection)?;
+        let limit = CACHE_BYTES + info.get::<u64>("used_memory").unwrap_or(0);
+        redis::cmd("CONFIG").arg(("SET", "maxmemory", limit)).exec(&mut connection)?;
+        redis::cmd("CONFIG")
+            .arg(("SET", "maxmemory-policy", "allkeys-lfu"))
+            .exec(&mut connection)?;
+        Ok(Self(connection))
     }
 
     /// Looks up `keys`, writes the missing ones, and returns the number of hits.
-    fn request(&mut self, keys: &[[u8; 16]]) -> std::io::Result<usize> {
-        let mut commands = Vec::new();
+    fn request(&mut self, keys: &[[u8; 16]]) -> RedisResult<usize> {
+        let mut pipeline = redis::pipe();
         for key in keys {
-            commands.extend([&b"GET "[..], key, b"\r\n"].concat());
+            pipeline.get(&key[..]);
         }
-        self.0.get_mut().write_all(&commands)?;
-        commands.clear();
-        let mut hit_count = 0;
-        for key in keys {
-            if self.line()? == "$-1" {
-                commands.extend([&b"SET "[..], key, b" ", &[b'v'; 64], b"\r\n"].concat());
-            } else {
-                self.line()?;
-                hit_count += 1;
-            }
+        let values: Vec<Option<String>> = pipeline.query(&mut self.0)?;
+        pipeline.clear();
+        for (key, _) in keys.iter().zip(&values).filter(|(_, value)| value.is_none()) {
+            pipeline.set(&key[..], &VALUE[..]);
         }
-        self.0.get_mut().write_all(&commands)?;
-        for _ in hit_count..keys.len() {
-            self.line()?;
+        if values.contains(&None) {
+            pipeline.exec(&mut self.0)?;
         }
-        Ok(hit_count)
+        Ok(values.iter().flatten().count())
     }
 }
 
@@ -193,7 +154,7 @@ fn share(hit_count: usize) -> f64 {
     100.0 * hit_count as f64 / (REQUEST_COUNT - WARM_UP) as f64
 }
 
-fn main() -> std::io::Result<()> {
+fn main() -> RedisResult<()> {
     let port = std::env::args().skip(1).find_map(|argument| argument.parse::<u16>().ok());
     println!("| requests | gridkv | moka | Redis | entries |\n|---|---|---|---|---|");
     for Pattern { name, mut key } in patterns() {
@@ -213,7 +174,7 @@ fn main() -> std::io::Result<()> {
         });
         let others = hits.skip(WARM_UP).filter(|is_hit| *is_hit).count();
 
-        let redis = port.map(|port| -> std::io::Result<f64> {
+        let redis = port.map(|port| -> RedisResult<f64> {
             let mut redis = Redis::connect(port)?;
             let mut hit_count = 0;
             for (number, keys) in keys.chunks(BATCH).enumerate() {

@@ -30,6 +30,7 @@ const WALL_MS: u64 = 1_700_000_000_000;
 /// this interval stays within the limit.
 const DATAGRAM_INTERVAL_MS: u64 = 10;
 const CLUSTER: &str = "bench";
+const PAYLOAD_BYTES: [usize; 2] = [64, 1_200];
 const TARGET: u16 = 3;
 
 fn main() {
@@ -102,8 +103,6 @@ fn datagrams(criterion: &mut Criterion) {
     }
 }
 
-const PAYLOAD_BYTES: [usize; 2] = [64, 1_200];
-
 fn seal(criterion: &mut Criterion, name: &str, sender: &Local) {
     let mut group = criterion.benchmark_group(format!("signatures/datagram/seal/{name}"));
     for bytes in PAYLOAD_BYTES {
@@ -123,7 +122,8 @@ fn open(criterion: &mut Criterion, name: &str, [sender, receiver]: &[Local; 2]) 
     for bytes in PAYLOAD_BYTES {
         let payload = vec![7; bytes];
         let (mut sealing, mut opening) = (DatagramSeal::new(WALL_MS), DatagramSeal::new(WALL_MS));
-        let (mut wall_ms, from) = (WALL_MS, ([127, 0, 0, 1], 7_000).into());
+        let mut wall_ms = WALL_MS;
+        let from = ([127, 0, 0, 1], 7_000).into();
         group.throughput(Throughput::Bytes(bytes as u64));
         group.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
             let arrival = || {

@@ -47,16 +47,12 @@ fn archive(value_bytes: usize) -> impl std::ops::Deref<Target = [u8]> + Clone {
     mutation::encode(&mutation)
 }
 
-fn throughput(bytes: usize) -> Throughput {
-    Throughput::Bytes(bytes as u64)
-}
-
 fn append(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("sync_log/append");
     for bytes in VALUE_BYTES {
         let entry = archive(bytes);
         let (mut log, _reader) = sync_log(LOG_BYTES);
-        group.throughput(throughput(entry.len()));
+        group.throughput(Throughput::Bytes(entry.len() as u64));
         group.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
             bencher.iter(|| log.push(black_box(&entry)));
         });
@@ -69,8 +65,8 @@ fn append_and_read(criterion: &mut Criterion) {
     for bytes in VALUE_BYTES {
         let entry = archive(bytes);
         let (mut log, reader) = sync_log(LOG_BYTES);
-        let mut into = mutation::encode(&mutation::access(&entry).expect("it was encoded here"));
-        group.throughput(throughput(entry.len()));
+        let mut into = mutation::encode(&mutation::access(&entry).expect("the archive is valid"));
+        group.throughput(Throughput::Bytes(entry.len() as u64));
         group.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
             bencher.iter(|| {
                 let sequence = log.push(black_box(&entry));
@@ -89,7 +85,7 @@ fn append_while_read(criterion: &mut Criterion) {
         let entry = archive(bytes);
         let (mut log, reader) = sync_log(LOG_BYTES);
         let is_over = AtomicBool::new(false);
-        group.throughput(throughput(entry.len()));
+        group.throughput(Throughput::Bytes(entry.len() as u64));
         thread::scope(|scope| {
             let following = scope.spawn(|| follow(&reader, &is_over));
             group.bench_function(BenchmarkId::from_parameter(bytes), |bencher| {
@@ -103,7 +99,7 @@ fn append_while_read(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Reads entries until `is_over` is set, and returns how many were read.
+/// Reads entries until `stop` is set, and returns how many were read.
 fn follow(reader: &SyncReader, is_over: &AtomicBool) -> u64 {
     let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
     let mut into = mutation::encode(&Mutation::new(b"", None, version));

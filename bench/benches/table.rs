@@ -14,23 +14,16 @@
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 
+mod common;
+
 use std::hint::black_box;
 use std::process::Command;
-use std::sync::LazyLock;
 use std::time::Instant;
 
-use gridkv::storage::{Eviction, Lookup, Options, Record, Registry, Storage, Tombstones};
-use gridkv::{Mutation, NodeId, ShardRange, Timestamp, Token, TokenKey, Version, WallTime};
+use common::token_of;
+use gridkv::storage::{Lookup, Record, Storage};
+use gridkv::{Mutation, NodeId, Timestamp, Token, Version, WallTime};
 use hashbrown::HashTable;
-
-static TOKEN_KEY: LazyLock<TokenKey> = LazyLock::new(|| TokenKey::new([7; TokenKey::BYTES]));
-
-fn token_of(key: &[u8]) -> Token {
-    TOKEN_KEY.token(key)
-}
-
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const KEY_COUNT: u64 = 1_000_000;
 const GET_COUNT: usize = 4_000_000;
@@ -93,21 +86,15 @@ fn time(run: impl FnOnce() -> usize) -> f64 {
     took.as_secs_f64() * 1e9 / GET_COUNT as f64
 }
 
-fn open() -> Box<dyn Storage> {
-    let options = Options {
-        token_key: TOKEN_KEY.clone(),
-        range: ShardRange::WHOLE,
-        disk: None,
-        memory_bytes_max: None,
-        eviction: Eviction::Refuse,
-        tombstones: Tombstones::Drop,
-        seed: 1,
-    };
-    Registry::default()
-        .get("memory")
-        .expect("the backend is built in")
-        .open(&options)
-        .expect("the store opens")
+fn insert(store: &mut dyn Storage, key: &Key) {
+    let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
+    let mutation = Mutation::new(key, Some(&VALUE), version);
+    store.apply(token_of(key), &mutation, NOW).expect("the store has no memory limit");
+}
+
+fn time_gets(store: &mut dyn Storage, keys: &[Key]) -> f64 {
+    let get = |key: &Key| found(store.get(token_of(key), key, NOW)).map(|it| touch(it.value));
+    time(|| keys.iter().filter_map(get).sum())
 }
 
 /// Maps each index to a distinct pseudo-random number. The CRC-16 of consecutive numbers visits
@@ -125,51 +112,20 @@ fn tagged_key(index: u64) -> Key {
     format!("{{one}}{:011x}", scrambled(index)).into_bytes().try_into().expect("sixteen bytes")
 }
 
-/// A populated store and the keys to look up.
-struct Filled {
-    store: Box<dyn Storage>,
-    keys: Vec<Key>,
-    /// Mean time per insertion, in nanoseconds.
-    insert_nanos: f64,
-}
-
-impl Filled {
-    fn with(key_of: fn(u64) -> Key) -> Self {
-        let mut store = open();
-        let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
-        let started = Instant::now();
-        for index in 0..TAGGED_KEY_COUNT {
-            let key = key_of(index);
-            let mutation = Mutation::new(&key, Some(&VALUE), version);
-            store.apply(token_of(&key), &mutation, NOW).expect("the store has no memory limit");
-        }
-        let insert_nanos = started.elapsed().as_secs_f64() * 1e9 / TAGGED_KEY_COUNT as f64;
-        let mut rng = fastrand::Rng::with_seed(5);
-        let keys = (0..GET_COUNT).map(|_| key_of(rng.u64(0..TAGGED_KEY_COUNT))).collect();
-        Self { store, keys, insert_nanos }
-    }
-
-    fn get_nanos(&mut self) -> f64 {
-        let Self { store, keys, .. } = self;
-        time(|| {
-            let get =
-                |key: &Key| found(store.get(token_of(key), key, NOW)).map(|it| touch(it.value));
-            keys.iter().filter_map(get).sum()
-        })
-    }
-
-    fn memory_bytes(&self) -> f64 {
-        self.store.stats().memory_bytes as f64 / TAGGED_KEY_COUNT as f64
-    }
-}
-
 /// Fills a store, reads from it, and prints the timings. This runs in a separate process because
 /// earlier allocations affect memory placement, which can change the timings by 50%.
 fn measure_filled(key_of: fn(u64) -> Key) {
-    let mut filled = Filled::with(key_of);
-    filled.get_nanos();
-    let get_nanos = filled.get_nanos();
-    println!("{} {} {get_nanos}", filled.insert_nanos, filled.memory_bytes());
+    let mut store = common::open("memory", &common::options());
+    let started = Instant::now();
+    (0..TAGGED_KEY_COUNT).for_each(|index| insert(&mut *store, &key_of(index)));
+    let insert_ns = started.elapsed().as_secs_f64() * 1e9 / TAGGED_KEY_COUNT as f64;
+
+    let mut rng = fastrand::Rng::with_seed(5);
+    let keys: Vec<Key> = (0..GET_COUNT).map(|_| key_of(rng.u64(0..TAGGED_KEY_COUNT))).collect();
+    time_gets(&mut *store, &keys); // Warm-up.
+    let get_ns = time_gets(&mut *store, &keys);
+    let bytes_per_key = store.stats().memory_bytes as f64 / TAGGED_KEY_COUNT as f64;
+    println!("{insert_ns} {bytes_per_key} {get_ns}");
 }
 
 fn measured(name: &str) -> [f64; 3] {
@@ -205,13 +161,11 @@ fn main() {
 }
 
 fn compare_with_baseline() {
-    let mut table = open();
+    let mut table = common::open("memory", &common::options());
     let mut plain = Baseline { directory: (0..2_048).map(|_| HashTable::new()).collect() };
-    let version = Version { timestamp: Timestamp(1), node: NodeId(1) };
     for index in 0..KEY_COUNT {
         let key = key(index);
-        let mutation = Mutation::new(&key, Some(&VALUE), version);
-        table.apply(token_of(&key), &mutation, NOW).expect("the store has no memory limit");
+        insert(&mut *table, &key);
         plain.insert(&key);
     }
     let mut rng = fastrand::Rng::with_seed(5);
@@ -220,13 +174,9 @@ fn compare_with_baseline() {
     println!("{KEY_COUNT} keys, {GET_COUNT} GETs per round, ns per GET");
     println!("{:>12} {:>12} {:>12} {:>14}", "baseline", "table", "table of 16", "base / table");
     for _ in 0..ROUNDS {
-        let plainly = time(|| keys.iter().filter_map(|key| plain.get(key)).map(touch).sum());
-        let singly = time(|| {
-            let get =
-                |key: &Key| found(table.get(token_of(key), key, NOW)).map(|it| touch(it.value));
-            keys.iter().filter_map(get).sum()
-        });
-        let batched = time(|| {
+        let baseline_ns = time(|| keys.iter().filter_map(|key| plain.get(key)).map(touch).sum());
+        let single_ns = time_gets(&mut *table, &keys);
+        let batched_ns = time(|| {
             let mut seen = 0;
             for batch in keys.chunks_exact(BATCH) {
                 let tokens: [Token; BATCH] = std::array::from_fn(|at| token_of(&batch[at]));
@@ -237,7 +187,7 @@ fn compare_with_baseline() {
             }
             seen
         });
-        let ratio = plainly / singly;
-        println!("{plainly:>12.1} {singly:>12.1} {batched:>12.1} {ratio:>14.2}");
+        let ratio = baseline_ns / single_ns;
+        println!("{baseline_ns:>12.1} {single_ns:>12.1} {batched_ns:>12.1} {ratio:>14.2}");
     }
 }

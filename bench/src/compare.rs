@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::arena::{Arena, Contender};
-use crate::options::{CompareOptions, MeasureOptions, RunOptions, TargetName};
+use crate::options::{CompareOptions, MeasureOptions, RunOptions, ServerOptions, TargetName};
 use crate::report::{BaselineReport, CompareReport, Comparison, RunReport, SCHEMA, Setting};
 use crate::rounds::{Procedure, Row, run_round};
 use crate::server::{Side, Values};
@@ -19,26 +19,19 @@ use crate::text;
 const CONDITIONS: [&str; 6] =
     ["/workload", "/load", "/bound", "/machine/cpu_model", "/machine/cpu_count", "/machine/kernel"];
 
-/// Creates an arena with one contender per side, all with the same load. Also returns their
+/// Creates a testbed with one contender per deployment, all with the same load. Also returns their
 /// targets.
 pub(crate) fn arena_of(
     sides: Vec<(Side, Option<String>)>,
-    server: &crate::options::ServerOptions,
+    server: &ServerOptions,
     measure: &MeasureOptions,
 ) -> Result<(Arena, Vec<TargetName>), String> {
     let (mut arena, mut targets) = (Arena::new(server), Vec::new());
     for (group, (side, name)) in sides.into_iter().enumerate() {
-        targets.push(
-            arena
-                .add(Contender {
-                    name,
-                    side,
-                    group,
-                    knobs: Values::new(),
-                    measure: measure.clone(),
-                })?
-                .1,
-        );
+        let measure = measure.clone();
+        let (_, target) =
+            arena.add(Contender { name, side, group, knobs: Values::new(), measure })?;
+        targets.push(target);
     }
     Ok((arena, targets))
 }
@@ -55,8 +48,8 @@ fn alternate<const N: usize>(
         .find_map(|index| run_round(arena, &mut [&mut rows[index]], 0, Procedure::default()).err());
     rows.iter_mut().for_each(|it| it.describe(arena));
     match partial {
-        Some(why) if rows.iter().any(|it| it.refusal.is_some()) || rows[0].runs.is_empty() => {
-            Err(why)
+        Some(reason) if rows.iter().any(|it| it.refusal.is_some()) || rows[0].runs.is_empty() => {
+            Err(reason)
         }
         partial => Ok((rows, partial)),
     }
@@ -111,7 +104,7 @@ pub(crate) fn files(old: &Path, new: &Path, command: String) -> Result<BaselineR
 }
 
 fn read(path: &Path) -> Result<(Value, Vec<Summary>), String> {
-    let refuse = |why: &dyn std::fmt::Display| format!("{}: {why}", path.display());
+    let refuse = |reason: &dyn std::fmt::Display| format!("{}: {reason}", path.display());
     let file = std::fs::File::open(path).map_err(|error| refuse(&error))?;
     let report: Value =
         serde_json::from_reader(std::io::BufReader::new(file)).map_err(|error| refuse(&error))?;

@@ -6,30 +6,26 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock};
 
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
 /// The reason given in a report that is partial because of a signal.
 pub const REASON: &str = "interrupted by a signal";
 
-static FLAG: OnceLock<Arc<AtomicBool>> = OnceLock::new();
+static FLAG: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
 /// Installs the signal handlers.
-///
-/// # Errors
-///
-/// Fails if a handler cannot be registered.
 pub fn listen() -> io::Result<()> {
     for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM] {
-        signal_hook::flag::register(signal, Arc::clone(shared()))?;
+        signal_hook::flag::register(signal, Arc::clone(&*FLAG))?;
     }
     Ok(())
 }
 
 /// Returns the flag that a signal sets.
 pub fn flag() -> &'static AtomicBool {
-    shared()
+    &FLAG
 }
 
 /// Returns true if a termination signal has been received.
@@ -44,6 +40,7 @@ pub fn reason() -> Option<String> {
     is_set().then(|| REASON.to_owned())
 }
 
-fn shared() -> &'static Arc<AtomicBool> {
-    FLAG.get_or_init(Arc::default)
+/// Fails with [`REASON`] if a termination signal has been received.
+pub(crate) fn check() -> Result<(), String> {
+    reason().map_or(Ok(()), Err)
 }

@@ -69,12 +69,8 @@ impl std::fmt::Display for Distribution {
             Self::Zipfian { theta } => write!(f, "zipfian {theta}"),
             Self::Latest { theta } => write!(f, "latest {theta}"),
             Self::Hotspot { keys, requests } => {
-                write!(
-                    f,
-                    "hotspot: {} % of requests to {} % of keys",
-                    requests * 100.0,
-                    keys * 100.0
-                )
+                let (keys, requests) = (keys * 100.0, requests * 100.0);
+                write!(f, "hotspot: {requests} % of requests to {keys} % of keys")
             }
             Self::Exponential { keys, requests } => {
                 let (keys, requests) = (keys * 100.0, requests * 100.0);
@@ -97,25 +93,14 @@ pub struct KeyChooser {
 #[derive(Clone, Debug)]
 enum Shape {
     Uniform,
-    Zipfian {
-        zipf: Zipf,
-        factor: u64,
-    },
-    Latest {
-        zipf: Zipf,
-    },
-    Hotspot {
-        hot_count: u64,
-        requests: f64,
-    },
-    /// An exponential distribution with the given mean age.
-    Exponential {
-        mean: f64,
-    },
+    Zipfian { zipf: Zipf, factor: u64 },
+    Latest { zipf: Zipf },
+    Hotspot { hot_count: u64, requests: f64 },
+    Exponential { mean_age: f64 },
 }
 
 impl KeyChooser {
-    /// Creates a chooser over `key_count` keys.
+    /// Creates a sampler over `key_count` keys.
     ///
     /// # Panics
     ///
@@ -139,7 +124,7 @@ impl KeyChooser {
                 assert!(keys > 0.0);
                 assert!(requests > 0.0);
                 assert!(requests < 1.0);
-                Shape::Exponential { mean: -(key_count as f64) * keys / (1.0 - requests).ln() }
+                Shape::Exponential { mean_age: -(key_count as f64) * keys / (1.0 - requests).ln() }
             }
         };
         Self { key_count, shape }
@@ -165,10 +150,10 @@ impl KeyChooser {
                 let is_hot = *hot_count == self.key_count || rng.f64() < *requests;
                 if is_hot { rng.u64(..*hot_count) } else { rng.u64(*hot_count..self.key_count) }
             }
-            Shape::Exponential { mean } => {
+            Shape::Exponential { mean_age } => {
                 for _ in 0..AGE_DRAWS_MAX {
                     // 1 - [0, 1) is never 0, so the logarithm is finite.
-                    let age = (-(1.0 - rng.f64()).ln() * mean) as u64;
+                    let age = (-(1.0 - rng.f64()).ln() * mean_age) as u64;
                     if age < self.key_count {
                         return age;
                     }
@@ -182,7 +167,7 @@ impl KeyChooser {
 /// Returns the largest factor not above [`SCATTER_FACTOR`] that is coprime with `key_count`.
 fn coprime_factor(key_count: u64) -> u64 {
     (0..=SCATTER_FACTOR)
-        .map(|step| SCATTER_FACTOR - step)
+        .rev()
         .find(|&factor| greatest_common_divisor(factor, key_count) == 1)
         .expect("1 is coprime with every number")
 }
@@ -200,7 +185,7 @@ fn scatter(rank: u64, factor: u64, key_count: u64) -> u64 {
     (u128::from(rank) * u128::from(factor) % u128::from(key_count)) as u64
 }
 
-/// A sampler of Zipfian ranks. Rank 0 is the most frequent.
+/// A sampler of Zipfian ranks, in the notation of Gray et al. Rank 0 is the most frequent.
 #[derive(Clone, Debug)]
 struct Zipf {
     rank_count: u64,
@@ -302,6 +287,18 @@ mod tests {
 
     const DRAWS: u64 = 400_000;
 
+    /// Draws [`DRAWS`] samples and checks that all are in range.
+    fn sample(chooser: &KeyChooser) -> Vec<u64> {
+        let mut rng = Rng::with_seed(1);
+        let drawn: Vec<u64> = (0..DRAWS).map(|_| chooser.draw(&mut rng)).collect();
+        assert!(drawn.iter().all(|it| *it < chooser.key_count));
+        drawn
+    }
+
+    fn fraction_below(drawn: &[u64], bound: u64) -> f64 {
+        drawn.iter().filter(|it| **it < bound).count() as f64 / DRAWS as f64
+    }
+
     fn reference_zeta(count: u64, theta: f64) -> f64 {
         (1..=count).rev().map(|term| (term as f64).powf(-theta)).sum()
     }
@@ -363,11 +360,9 @@ mod tests {
 
     #[test]
     fn uniform_draws_cover_keys_evenly() {
-        let chooser = KeyChooser::new(100, Distribution::Uniform);
-        let mut rng = Rng::with_seed(1);
         let mut drawn = [0_u64; 100];
-        for _ in 0..DRAWS {
-            drawn[chooser.draw(&mut rng) as usize] += 1;
+        for key in sample(&KeyChooser::new(100, Distribution::Uniform)) {
+            drawn[key as usize] += 1;
         }
         let even = DRAWS / 100;
         assert!(drawn.iter().all(|&count| count.abs_diff(even) < even / 5), "{drawn:?}");
@@ -376,23 +371,18 @@ mod tests {
     #[test]
     fn zipfian_supports_one_or_two_keys() {
         for key_count in [1, 2] {
-            let chooser = KeyChooser::new(key_count, Distribution::Zipfian { theta: 0.99 });
-            let mut rng = Rng::with_seed(1);
-            assert!((0..1000).all(|_| chooser.draw(&mut rng) < key_count));
+            sample(&KeyChooser::new(key_count, Distribution::Zipfian { theta: 0.99 }));
         }
     }
 
     #[test]
     fn most_requests_go_to_the_hot_keys() {
         let distribution = Distribution::Hotspot { keys: 0.2, requests: 0.8 };
-        let chooser = KeyChooser::new(1000, distribution);
-        let mut rng = Rng::with_seed(1);
-        let drawn: Vec<u64> = (0..DRAWS).map(|_| chooser.draw(&mut rng)).collect();
-        let hot = drawn.iter().filter(|it| **it < 200).count() as f64 / DRAWS as f64;
+        let drawn = sample(&KeyChooser::new(1000, distribution));
+        let hot = fraction_below(&drawn, 200);
         assert!((hot - 0.8).abs() < 0.01, "{hot}");
-        assert!(drawn.iter().all(|it| *it < 1000));
         // The distribution within the hot keys is uniform.
-        let first = drawn.iter().filter(|it| **it < 100).count() as f64 / DRAWS as f64;
+        let first = fraction_below(&drawn, 100);
         assert!((first - 0.4).abs() < 0.01, "{first}");
     }
 
@@ -401,13 +391,11 @@ mod tests {
         let distribution = Distribution::Exponential { keys: 0.2, requests: 0.8 };
         let chooser = KeyChooser::new(1000, distribution);
         assert!(chooser.draws_age());
-        let mut rng = Rng::with_seed(1);
-        let drawn: Vec<u64> = (0..DRAWS).map(|_| chooser.draw(&mut rng)).collect();
-        assert!(drawn.iter().all(|it| *it < 1000));
+        let drawn = sample(&chooser);
         // Ages beyond the last key, a fraction of exp(-5 ln 5), are redrawn.
         let beyond = 0.2_f64.powi(5);
         for young in [100, 200, 400] {
-            let share = drawn.iter().filter(|it| **it < young).count() as f64 / DRAWS as f64;
+            let share = fraction_below(&drawn, young);
             let law = (1.0 - 0.2_f64.powf(young as f64 / 200.0)) / (1.0 - beyond);
             assert!((share - law).abs() < 0.01, "{young}: {share} for {law}");
         }
@@ -417,10 +405,8 @@ mod tests {
     fn newest_key_has_the_lowest_rank() {
         let chooser = KeyChooser::new(1000, Distribution::Latest { theta: 0.99 });
         assert!(chooser.draws_age());
-        let mut rng = Rng::with_seed(1);
-        let newest = (0..DRAWS).filter(|_| chooser.draw(&mut rng) == 0).count() as f64;
         let law = 1.0 / reference_zeta(1000, 0.99);
-        assert!((newest / DRAWS as f64 / law - 1.0).abs() < 0.03);
+        assert!((fraction_below(&sample(&chooser), 1) / law - 1.0).abs() < 0.03);
     }
 
     #[test]

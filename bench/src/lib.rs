@@ -6,12 +6,12 @@
 //! | [`keys`], [`workload`] | request generation, as a pure function of the seed |
 //! | [`pace`] | the intended start time of each request |
 //! | [`record`] | latency histograms and error counts |
-//! | [`timeline`], [`progress`], [`live`] | time series, the progress line and the Prometheus exporter |
+//! | [`timeline`], `progress`, `prometheus` | time series, the progress line, live metrics |
 //! | [`drivers`] | drivers for the supported stores |
 //! | [`server`] | starting and stopping server processes |
 //! | [`interrupt`] | graceful interruption by signals |
 //! | [`proc`] | server and machine statistics from `/proc` |
-//! | [`arena`] | measuring one of several targets while the others are suspended |
+//! | `testbed` | measuring one of several targets while the others are suspended |
 //! | [`rounds`] | interleaved rounds, saturation point search and ranking |
 //! | [`summary`], [`statistics`] | the compared metrics and their confidence intervals |
 //! | [`threshold`] | `--fail-if` conditions |
@@ -22,7 +22,7 @@
 //! | [`responder`] | a no-op server for measuring the load generator itself |
 //! | [`sweep`] | parameter sweeps and capacity measurements |
 //! | `scenario` | scenario files, which combine the other commands |
-//! | [`transport`] | benchmarks of the inter-node transports |
+//! | `transport` | benchmarks of the inter-node transports |
 //!
 //! # Invariants
 //!
@@ -33,17 +33,17 @@
 
 #![forbid(unsafe_code)]
 
-pub mod arena;
+mod arena;
 pub mod cluster;
 mod compare;
 pub mod drivers;
 pub mod interrupt;
 pub mod keys;
-pub mod live;
+mod live;
 pub mod options;
 pub mod pace;
 pub mod proc;
-pub mod progress;
+mod progress;
 pub mod record;
 pub mod report;
 pub mod responder;
@@ -55,7 +55,7 @@ pub mod summary;
 pub mod sweep;
 pub mod threshold;
 pub mod timeline;
-pub mod transport;
+mod transport;
 pub mod tune;
 pub mod workload;
 
@@ -66,6 +66,7 @@ use options::{
 use report::{ClusterReport, Report, RunMetrics, Setting, publish};
 use responder::Responder;
 use sweep::Plan;
+use threshold::Basis;
 
 /// The reason for a non-zero exit status, as a one-line message.
 #[derive(Debug)]
@@ -77,8 +78,8 @@ pub enum ExitError {
 }
 
 impl From<String> for ExitError {
-    fn from(why: String) -> Self {
-        Self::Failure(why)
+    fn from(reason: String) -> Self {
+        Self::Failure(reason)
     }
 }
 
@@ -92,56 +93,51 @@ pub fn execute(command: Command, argv: &[String]) -> Result<(), ExitError> {
     interrupt::listen().map_err(|error| format!("cannot install signal handlers: {error}"))?;
     server::orphans::adopt()
         .map_err(|error| format!("cannot become a child subreaper: {error}"))?;
-    let is_ratio = matches!(command, Command::Compare(_));
+    let basis = if matches!(command, Command::Compare(_)) { Basis::Ratio } else { Basis::Absolute };
     if let Some((_, output)) = command.options() {
-        output.fail_if.iter().try_for_each(|it| it.check(is_ratio))?;
+        output.fail_if.iter().try_for_each(|it| it.check(basis))?;
         export(output.prometheus)?;
     }
     let line = join(&mask_argument_passwords(argv));
-    match command {
-        Command::Capacity(it) => {
-            publish_and_check(&it.output, &Plan::of_capacity(&it)?.run(line)?, is_ratio)
+    match &command {
+        Command::Capacity(args) => {
+            finish(&args.output, &Plan::of_capacity(args)?.run(line)?, basis)
         }
-        Command::Tune(it) => {
-            let report = tune::run(&it, line)?;
-            let saved = report.toml().map_or(Ok(()), |text| std::fs::write(&it.toml, text));
-            publish_and_check(&it.output, &report, is_ratio)?;
-            Ok(saved.map_err(|error| format!("cannot write {}: {error}", it.toml.display()))?)
+        Command::Tune(args) => {
+            let report = tune::run(args, line)?;
+            // Publish the report even if the options cannot be saved.
+            let saved = report.toml().map_or(Ok(()), |toml| std::fs::write(&args.toml, toml));
+            finish(&args.output, &report, basis)?;
+            Ok(saved.map_err(|error| format!("cannot write {}: {error}", args.toml.display()))?)
         }
-        Command::Run(it) => publish_and_check(&it.output, &compare::run(&it, line)?, is_ratio),
-        Command::Compare(it) => match (&it.a, &it.b) {
+        Command::Run(args) => finish(&args.output, &compare::run(args, line)?, basis),
+        Command::Compare(args) => match (&args.a, &args.b) {
             (Compared::File(old), Compared::File(new)) => {
-                publish_and_check(&it.output, &compare::files(old, new, line)?, is_ratio)
+                finish(&args.output, &compare::files(old, new, line)?, basis)
             }
-            _ if it.has_knees() => {
-                publish_and_check(&it.output, &Plan::of_knees(&it)?.run(line)?, is_ratio)
-            }
-            _ => publish_and_check(&it.output, &compare::targets(&it, line)?, is_ratio),
+            _ if args.has_knees() => finish(&args.output, &Plan::of_knees(args)?.run(line)?, basis),
+            _ => finish(&args.output, &compare::targets(args, line)?, basis),
         },
-        Command::Sweep(it) => {
-            publish_and_check(&it.output, &Plan::of_sweep(&it)?.run(line)?, is_ratio)
-        }
-        Command::Cluster(it) => publish_and_check(&it.output, &load_cluster(&it, line)?, is_ratio),
-        Command::Scenario(it) => Ok(scenario::run(&it)?),
-        Command::Respond(it) => Ok(respond(&it)?),
-        Command::Transport(it) => Ok(transport::run(&it)?),
-        Command::Agent(it) => Ok(serve_as_agent(&it)?),
+        Command::Sweep(args) => finish(&args.output, &Plan::of_sweep(args)?.run(line)?, basis),
+        Command::Cluster(args) => finish(&args.output, &load_cluster(args, line)?, basis),
+        Command::Scenario(args) => Ok(scenario::run(args)?),
+        Command::Respond(args) => Ok(respond(args)?),
+        Command::Transport(args) => Ok(transport::run(args)?),
+        Command::Agent(args) => Ok(serve_as_agent(args)?),
     }
 }
 
 /// Publishes a report, then checks it for failures and `--fail-if` conditions.
-fn publish_and_check(
-    output: &OutputOptions,
-    report: &impl Report,
-    is_ratio: bool,
-) -> Result<(), ExitError> {
+fn finish(output: &OutputOptions, report: &impl Report, basis: Basis) -> Result<(), ExitError> {
     publish(output, report).map_err(|error| format!("cannot write the report: {error}"))?;
-    report.failure().map_or(Ok(()), Err)?;
-    let metrics = report.threshold_metrics(is_ratio);
+    if let Some(failure) = report.failure() {
+        return Err(ExitError::Failure(failure));
+    }
+    let metrics = report.threshold_metrics(basis);
     for threshold in &output.fail_if {
-        threshold
-            .evaluate(&metrics, is_ratio)?
-            .map_or(Ok(()), |why| Err(ExitError::Threshold(why)))?;
+        if let Some(violation) = threshold.evaluate(&metrics, basis)? {
+            return Err(ExitError::Threshold(violation));
+        }
     }
     Ok(())
 }
@@ -155,14 +151,12 @@ fn load_cluster(options: &ClusterOptions, command: String) -> Result<ClusterRepo
     }
     live::set_target("cluster");
     let outcome = cluster::run(options, &workload).map_err(text)?;
-    let node_options: Vec<String> =
-        options.node.iter().flat_map(|it| it.0.iter().cloned()).collect();
     Ok(ClusterReport {
         setting: Setting::observe(command, &workload, &options.measure, &[&outcome.target]),
         nodes: options.nodes,
         replicas: options.replica_count(),
         consistency: options.consistency.clone(),
-        node_options: mask_argument_passwords(&node_options),
+        node_options: mask_argument_passwords(&options.node_arguments()),
         target: outcome.target.to_string(),
         preparation: outcome.preparation,
         figures: RunMetrics {
@@ -175,8 +169,8 @@ fn load_cluster(options: &ClusterOptions, command: String) -> Result<ClusterRepo
 }
 
 fn export(address: Option<std::net::SocketAddr>) -> Result<(), String> {
-    address
-        .map_or(Ok(()), |it| live::serve(it).map_err(|error| format!("--prometheus {it}: {error}")))
+    let Some(address) = address else { return Ok(()) };
+    live::serve(address).map_err(|error| format!("--prometheus {address}: {error}"))
 }
 
 fn serve_as_agent(options: &AgentOptions) -> Result<(), String> {

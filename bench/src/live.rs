@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::timeline::Timeline;
@@ -19,6 +19,7 @@ const REQUEST_BYTES_MAX: u64 = 8 << 10;
 /// to a finished measurement.
 const FRESH_SECONDS: f64 = 1.0;
 
+#[derive(Default)]
 struct State {
     target: String,
     timeline: Option<Arc<Timeline>>,
@@ -26,27 +27,25 @@ struct State {
     totals: BTreeMap<String, (u64, u64)>,
 }
 
-static STATE: Mutex<State> = Mutex::new(State::new());
+static STATE: LazyLock<Mutex<State>> = LazyLock::new(Mutex::default);
 
 fn state() -> MutexGuard<'static, State> {
     STATE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Sets the `target` label for subsequent measurements.
-pub fn set_target(name: &str) {
+pub(crate) fn set_target(name: &str) {
     let mut state = state();
     state.close();
     name.clone_into(&mut state.target);
 }
 
-/// Returns the name last passed to [`set_target`].
-#[must_use]
-pub fn target() -> String {
+pub(crate) fn target() -> String {
     state().target.clone()
 }
 
 /// Starts exporting the metrics of `timeline`.
-pub fn watch(timeline: &Arc<Timeline>) {
+pub(crate) fn watch(timeline: &Arc<Timeline>) {
     let mut state = state();
     state.close();
     state.timeline = Some(Arc::clone(timeline));
@@ -54,11 +53,7 @@ pub fn watch(timeline: &Arc<Timeline>) {
 
 /// Starts a thread that serves the metrics for every HTTP request at `address` until the process
 /// exits.
-///
-/// # Errors
-///
-/// Fails if the address cannot be bound.
-pub fn serve(address: SocketAddr) -> io::Result<()> {
+pub(crate) fn serve(address: SocketAddr) -> io::Result<()> {
     let listener = TcpListener::bind(address)?;
     // Errors are ignored because the scraper will retry.
     std::thread::spawn(move || listener.incoming().flatten().for_each(|it| drop(answer(&it))));
@@ -79,10 +74,7 @@ fn answer(mut stream: &TcpStream) -> io::Result<()> {
 }
 
 impl State {
-    const fn new() -> Self {
-        Self { target: String::new(), timeline: None, totals: BTreeMap::new() }
-    }
-
+    /// Adds the current timeline to the totals, so that the counters never decrease.
     fn close(&mut self) {
         self.totals = self.totals_now();
         self.timeline = None;
@@ -100,10 +92,8 @@ impl State {
     /// Formats the metrics in the Prometheus text exposition format.
     fn exposition(&self, now: Instant) -> String {
         let label = |name: &str| {
-            format!(
-                "target=\"{}\"",
-                name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', " ")
-            )
+            let escaped = name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', " ");
+            format!("target=\"{escaped}\"")
         };
         let mut text = String::new();
         let mut family = |name: &str, kind: &str, samples: Vec<(String, f64)>| {
@@ -114,16 +104,10 @@ impl State {
             }
         };
         let totals = self.totals_now();
-        family(
-            "requests_total",
-            "counter",
-            totals.iter().map(|(name, it)| (label(name), it.0 as f64)).collect(),
-        );
-        family(
-            "errors_total",
-            "counter",
-            totals.iter().map(|(name, it)| (label(name), it.1 as f64)).collect(),
-        );
+        let completed = totals.iter().map(|(name, &(count, _))| (label(name), count as f64));
+        family("requests_total", "counter", completed.collect());
+        let failed = totals.iter().map(|(name, &(_, count))| (label(name), count as f64));
+        family("errors_total", "counter", failed.collect());
         let latest = self.timeline.as_ref().and_then(|timeline| {
             let elapsed = now.saturating_duration_since(timeline.origin()).as_secs_f64();
             timeline
@@ -156,11 +140,8 @@ mod tests {
             writer.record(origin + Duration::from_millis(at), Duration::from_nanos(100), answer);
         }
         writer.flush();
-        let mut state = State {
-            target: "a\"b".to_owned(),
-            timeline: Some(Arc::clone(&timeline)),
-            ..State::new()
-        };
+        let mut state = State { target: "a\"b".to_owned(), ..State::default() };
+        state.timeline = Some(Arc::clone(&timeline));
         state.close();
         state.timeline = Some(timeline);
         let text = state.exposition(origin + Duration::from_secs(2));

@@ -25,12 +25,12 @@ fn main() -> ExitCode {
     };
     let argv: Vec<String> =
         std::env::args_os().map(|it| it.to_string_lossy().into_owned()).collect();
-    let (why, status) = match execute(cli.command, &argv) {
+    let (reason, status) = match execute(cli.command, &argv) {
         Ok(()) => return ExitCode::SUCCESS,
-        Err(ExitError::Failure(why)) => (why, ExitCode::FAILURE),
-        Err(ExitError::Threshold(why)) => (why, ExitCode::from(THRESHOLD_STATUS)),
+        Err(ExitError::Failure(reason)) => (reason, ExitCode::FAILURE),
+        Err(ExitError::Threshold(reason)) => (reason, ExitCode::from(THRESHOLD_STATUS)),
     };
-    report::print_failure(&why);
+    report::print_failure(&reason);
     status
 }
 

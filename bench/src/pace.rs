@@ -15,13 +15,19 @@ use crate::workload::stream_rng;
 /// requests.
 const SCHEDULE_STREAMS: u64 = 1 << 32;
 
-/// Identifies one of the threads that share a load.
+/// Identifies one of the threads, shards or agents among which a load is divided.
 #[derive(Clone, Copy, Debug)]
-pub struct ThreadShare {
-    /// The thread's index, from 0.
-    pub thread: usize,
-    /// The total number of threads.
-    pub thread_count: usize,
+pub(crate) struct ThreadShare {
+    pub(crate) thread: usize,
+    pub(crate) thread_count: usize,
+}
+
+impl ThreadShare {
+    /// Returns this share of `total`. The remainder goes to the lowest indexes.
+    pub(crate) fn portion(self, total: u64) -> u64 {
+        let count = self.thread_count as u64;
+        total / count + u64::from((self.thread as u64) < total % count)
+    }
 }
 
 /// The pacing mode.
@@ -40,16 +46,15 @@ pub enum Pace {
 
 impl Pace {
     /// Returns the schedule of one load thread starting at `origin`, or `None` for a closed loop.
-    #[must_use]
-    pub fn schedule(
+    pub(crate) fn schedule(
         self,
         origin: Instant,
-        ThreadShare { thread, thread_count }: ThreadShare,
+        share: ThreadShare,
         seed: u64,
     ) -> Option<Schedule> {
         let Self::Open { rate, arrivals } = self else { return None };
-        let rng = stream_rng(seed, SCHEDULE_STREAMS + thread as u64);
-        Some(Schedule::new(origin, rate, arrivals, ThreadShare { thread, thread_count }, rng))
+        let rng = stream_rng(seed, SCHEDULE_STREAMS + share.thread as u64);
+        Some(Schedule::new(origin, rate, arrivals, share, rng))
     }
 }
 
@@ -64,7 +69,7 @@ pub enum Arrivals {
 
 /// The sequence of intended start times of one load thread.
 #[derive(Clone, Debug)]
-pub struct Schedule {
+pub(crate) struct Schedule {
     origin: Instant,
     gap_seconds: f64,
     arrivals: Arrivals,
@@ -75,25 +80,14 @@ pub struct Schedule {
 
 impl Schedule {
     /// Creates one thread's share of a schedule of `rate` requests per second starting at `origin`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `rate` is not finite and positive, or if `thread` is not less than `thread_count`.
-    #[must_use]
-    pub fn new(
-        origin: Instant,
-        rate: f64,
-        arrivals: Arrivals,
-        ThreadShare { thread, thread_count }: ThreadShare,
-        rng: Rng,
-    ) -> Self {
+    fn new(origin: Instant, rate: f64, arrivals: Arrivals, share: ThreadShare, rng: Rng) -> Self {
         assert!(rate.is_finite());
         assert!(rate > 0.0);
-        assert!(thread < thread_count);
-        let gap_seconds = thread_count as f64 / rate;
+        assert!(share.thread < share.thread_count);
+        let gap_seconds = share.thread_count as f64 / rate;
         let mut schedule = Self { origin, gap_seconds, arrivals, rng, next_seconds: 0.0 };
         match arrivals {
-            Arrivals::Fixed => schedule.next_seconds = thread as f64 / rate,
+            Arrivals::Fixed => schedule.next_seconds = share.thread as f64 / rate,
             Arrivals::Poisson => schedule.advance(),
         }
         schedule
@@ -101,14 +95,12 @@ impl Schedule {
 
     /// Returns the intended start time of the next request.
     #[inline]
-    #[must_use]
-    pub fn next_at(&self) -> Instant {
+    pub(crate) fn next_at(&self) -> Instant {
         self.origin + Duration::from_secs_f64(self.next_seconds)
     }
 
-    /// Advances the schedule by one request.
     #[inline]
-    pub fn advance(&mut self) {
+    pub(crate) fn advance(&mut self) {
         self.next_seconds += match self.arrivals {
             Arrivals::Fixed => self.gap_seconds,
             // 1 - [0, 1) is never 0, so the logarithm is finite.
@@ -146,8 +138,6 @@ mod tests {
         }
     }
 
-    /// Poisson arrivals have the requested mean rate and the variance of an exponential
-    /// distribution.
     #[test]
     fn poisson_arrivals_keep_rate_and_variance() {
         let all = starts(schedule(Arrivals::Poisson, 0, 1), 100_000);

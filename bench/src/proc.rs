@@ -5,15 +5,19 @@
 //! users' processes are not visible, so nothing is reported about them.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
 use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
+use rustix::thread::{CpuSet, sched_setaffinity};
 use serde::Serialize;
+
+/// The highest number in a CPU list. It bounds the size of a range.
+const CPU_NUMBER_MAX: usize = 4096;
 
 /// The state of a listening socket in `/proc/net/tcp`.
 const STATE_LISTEN: &str = "0A";
@@ -30,12 +34,6 @@ pub struct CpuTime {
 }
 
 impl CpuTime {
-    /// Returns the CPU time used since an earlier reading.
-    #[must_use]
-    pub fn since(self, earlier: Self) -> Self {
-        self.with(earlier, Duration::saturating_sub)
-    }
-
     fn with(self, other: Self, combine: fn(Duration, Duration) -> Duration) -> Self {
         Self {
             user: combine(self.user, other.user),
@@ -45,16 +43,29 @@ impl CpuTime {
     }
 }
 
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CpuUsage {
+    pub(crate) time: CpuTime,
+    /// Time spent runnable but waiting for a CPU, which indicates interference.
+    pub(crate) wait: Duration,
+}
+
+impl CpuUsage {
+    pub(crate) fn since(self, earlier: Self) -> Self {
+        let time = self.time.with(earlier.time, Duration::saturating_sub);
+        Self { time, wait: self.wait.saturating_sub(earlier.wait) }
+    }
+}
+
 /// The processes that listen on one address. There is only one unless the server forks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ServerProcess {
+pub(crate) struct ServerProcess {
     process_ids: Vec<u32>,
 }
 
 impl ServerProcess {
     /// Finds the processes that listen on `address`, if they are visible in `/proc`.
-    #[must_use]
-    pub fn find(address: SocketAddr) -> Option<Self> {
+    pub(crate) fn find(address: SocketAddr) -> Option<Self> {
         let mut inodes = BTreeSet::new();
         for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
             let text = fs::read_to_string(table).unwrap_or_default();
@@ -70,43 +81,33 @@ impl ServerProcess {
     }
 
     /// Finds the process that listens on the Unix-domain socket at `path`.
-    #[must_use]
-    pub fn at_path(path: &Path) -> Option<Self> {
+    pub(crate) fn at_path(path: &Path) -> Option<Self> {
         let connection = UnixStream::connect(path).ok()?;
         let peer = rustix::net::sockopt::socket_peercred(&connection).ok()?;
         Some(Self { process_ids: vec![peer.pid.as_raw_nonzero().get().cast_unsigned()] })
     }
 
-    /// Returns the union of both sets of processes.
-    #[must_use]
-    pub fn with(mut self, others: Self) -> Self {
+    pub(crate) fn with(mut self, others: Self) -> Self {
         self.process_ids.extend(others.process_ids);
         self.process_ids.sort_unstable();
         self.process_ids.dedup();
         self
     }
 
-    /// Wraps the given process IDs.
-    #[must_use]
-    pub const fn of(process_ids: Vec<u32>) -> Self {
+    pub(crate) const fn of(process_ids: Vec<u32>) -> Self {
         Self { process_ids }
     }
 
-    /// Returns the current process.
-    #[must_use]
-    pub fn this() -> Self {
+    pub(crate) fn this() -> Self {
         Self { process_ids: vec![std::process::id()] }
     }
 
-    /// Returns the process IDs.
-    #[must_use]
-    pub fn process_ids(&self) -> &[u32] {
+    pub(crate) fn process_ids(&self) -> &[u32] {
         &self.process_ids
     }
 
     /// Returns the cumulative CPU time, or `None` if a process has exited.
-    #[must_use]
-    pub fn cpu_time(&self) -> Option<CpuTime> {
+    pub(crate) fn cpu_time(&self) -> Option<CpuTime> {
         let ticks_per_second = rustix::param::clock_ticks_per_second();
         let mut sum = CpuTime::default();
         for id in &self.process_ids {
@@ -119,23 +120,20 @@ impl ServerProcess {
         Some(sum)
     }
 
-    /// Returns the time that the threads spent runnable but waiting for a CPU, or `None` if a
-    /// process has exited. An increase indicates interference from other processes.
-    #[must_use]
-    pub fn cpu_wait(&self) -> Option<Duration> {
-        let mut sum = Duration::ZERO;
+    /// Returns the cumulative CPU usage, or `None` if a process has exited.
+    pub(crate) fn cpu_usage(&self) -> Option<CpuUsage> {
+        let mut usage = CpuUsage { time: self.cpu_time()?, wait: Duration::ZERO };
         for id in &self.process_ids {
             for task in fs::read_dir(format!("/proc/{id}/task")).ok()?.flatten() {
                 let text = fs::read_to_string(task.path().join("schedstat")).unwrap_or_default();
-                sum += parse_cpu_wait(&text).unwrap_or_default();
+                usage.wait += parse_cpu_wait(&text).unwrap_or_default();
             }
         }
-        Some(sum)
+        Some(usage)
     }
 
     /// Returns the resident memory in bytes, or `None` if a process has exited.
-    #[must_use]
-    pub fn resident_bytes(&self) -> Option<u64> {
+    pub(crate) fn resident_bytes(&self) -> Option<u64> {
         self.process_ids
             .iter()
             .map(|id| parse_resident_bytes(&fs::read_to_string(format!("/proc/{id}/status")).ok()?))
@@ -144,8 +142,7 @@ impl ServerProcess {
 
     /// Returns the CPUs to which any thread is pinned. Threads that may run on every CPU are
     /// ignored.
-    #[must_use]
-    pub fn pinned_cpus(&self) -> BTreeSet<usize> {
+    pub(crate) fn pinned_cpus(&self) -> BTreeSet<usize> {
         let online = online_cpus();
         let mut pinned = BTreeSet::new();
         for id in &self.process_ids {
@@ -176,9 +173,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Reads the current state of this machine.
-    #[must_use]
-    pub fn observe() -> Self {
+    pub(crate) fn observe() -> Self {
         let read = |path| fs::read_to_string(path).unwrap_or_default();
         let load = read("/proc/loadavg");
         Self {
@@ -191,27 +186,33 @@ impl Machine {
 }
 
 /// Returns the time that this thread has spent runnable but waiting for a CPU.
-#[must_use]
-pub fn thread_cpu_wait() -> Duration {
+pub(crate) fn thread_cpu_wait() -> Duration {
     let text = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     parse_cpu_wait(&text).unwrap_or_default()
 }
 
-/// Returns the online CPUs.
-#[must_use]
-pub fn online_cpus() -> BTreeSet<usize> {
+/// Pins the calling thread to `cpus`. Does nothing if the set is empty.
+pub(crate) fn pin_thread(cpus: &BTreeSet<usize>) -> io::Result<()> {
+    if cpus.is_empty() {
+        return Ok(());
+    }
+    let mut set = CpuSet::new();
+    cpus.range(..CpuSet::MAX_CPU).for_each(|&cpu| set.set(cpu));
+    Ok(sched_setaffinity(None, &set)?)
+}
+
+pub(crate) fn online_cpus() -> BTreeSet<usize> {
     let text = fs::read_to_string("/sys/devices/system/cpu/online").unwrap_or_default();
     parse_cpu_list(text.trim()).unwrap_or_default()
 }
 
 /// Parses a CPU list such as `0,2-3`. Returns `None` if it is invalid.
-#[must_use]
-pub fn parse_cpu_list(text: &str) -> Option<BTreeSet<usize>> {
+pub(crate) fn parse_cpu_list(text: &str) -> Option<BTreeSet<usize>> {
     let mut cpus = BTreeSet::new();
     for range in text.split(',') {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let (first, last): (usize, usize) = (first.trim().parse().ok()?, last.trim().parse().ok()?);
-        if first > last || last > 4096 {
+        if first > last || last > CPU_NUMBER_MAX {
             return None;
         }
         cpus.extend(first..=last);
@@ -239,13 +240,14 @@ fn parse_socket_link(link: &str) -> Option<u64> {
 
 /// Returns the inodes of the sockets in the contents of `/proc/net/tcp` that listen on `address`.
 fn listening_inodes(text: &str, address: SocketAddr) -> BTreeSet<u64> {
-    let inode = |line: &str| {
+    let inode = |line: &str| -> Option<u64> {
         let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-        let listener = parse_socket_address(fields.get(1)?)?;
+        let [_, local, _, state, _, _, _, _, _, inode, ..] = fields[..] else { return None };
+        let listener = parse_socket_address(local)?;
         let accepts = listener.port() == address.port()
             && (listener.ip().is_unspecified()
                 || listener.ip().to_canonical() == address.ip().to_canonical());
-        (*fields.get(3)? == STATE_LISTEN && accepts).then(|| fields.get(9)?.parse().ok())?
+        inode.parse().ok().filter(|_| state == STATE_LISTEN && accepts)
     };
     text.lines().skip(1).filter_map(inode).collect()
 }
@@ -259,11 +261,7 @@ fn parse_socket_address(text: &str) -> Option<SocketAddr> {
         .collect::<Option<Vec<[u8; 4]>>>()?;
     let ip = match *words.as_slice() {
         [word] => IpAddr::V4(Ipv4Addr::from(word)),
-        [a, b, c, d] => {
-            let bytes = [a, b, c, d].concat();
-            IpAddr::V6(Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?))
-        }
-        _ => return None,
+        _ => IpAddr::V6(Ipv6Addr::from(<[u8; 16]>::try_from(words.as_flattened()).ok()?)),
     };
     Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }

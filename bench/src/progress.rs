@@ -5,12 +5,11 @@ use std::time::{Duration, Instant};
 
 use crate::timeline::{Timeline, TimelinePoint};
 
-/// Refresh interval of the progress line.
 const INTERVAL: Duration = Duration::from_millis(250);
 
 /// The condition under which a measurement is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Goal {
+pub(crate) enum Goal {
     /// This many keys have been written.
     Loading(u64),
     /// This many requests have been measured.
@@ -21,21 +20,19 @@ pub enum Goal {
 
 /// The progress line. It is erased on drop.
 #[derive(Debug)]
-pub struct Progress {
+pub(crate) struct Progress {
     goal: Goal,
     written_at: Option<Instant>,
     is_shown: bool,
 }
 
 impl Progress {
-    /// Creates a progress line, which is shown only if standard error is a terminal.
-    #[must_use]
-    pub fn new(goal: Goal) -> Self {
+    pub(crate) fn new(goal: Goal) -> Self {
         Self { goal, written_at: None, is_shown: io::stderr().is_terminal() }
     }
 
     /// Redraws the line if the refresh interval has elapsed.
-    pub fn tick(&mut self, timeline: &Timeline) {
+    pub(crate) fn tick(&mut self, timeline: &Timeline) {
         let now = Instant::now();
         let is_due = self.written_at.is_none_or(|at| now - at >= INTERVAL);
         if !self.is_shown || !is_due {
@@ -73,10 +70,10 @@ impl Progress {
 }
 
 fn format_metrics(point: TimelinePoint) -> String {
-    let micros = |it: Option<f64>| match it {
+    let micros = |latency: Option<f64>| match latency {
         None => "-".to_owned(),
-        Some(it) if it < 10.0 => format!("{it:.2} us"),
-        Some(it) => format!("{it:.0} us"),
+        Some(us) if us < 10.0 => format!("{us:.2} us"),
+        Some(us) => format!("{us:.0} us"),
     };
     format!("{:.0} req/s, p50 {}, p99 {}, ", point.rate, micros(point.p50_us), micros(point.p99_us))
 }
@@ -94,21 +91,21 @@ mod tests {
     use super::*;
     use crate::record::RequestOutcome;
 
-    #[test]
-    fn progress_line_shows_rate_latency_and_errors() {
-        let now = Instant::now();
-        let timeline = Timeline::new(now - Duration::from_secs(2));
+    /// Returns the line after two seconds of one request per millisecond, of which one failed.
+    fn line_after_load(goal: Goal, latency: Duration) -> String {
+        let timeline = Timeline::new(Instant::now());
         let mut writer = timeline.writer();
         for at in 0..2000 {
-            let answer = if at == 7 { RequestOutcome::Refused } else { RequestOutcome::Done };
-            writer.record(
-                timeline.origin() + Duration::from_millis(at),
-                Duration::from_millis(1),
-                answer,
-            );
+            let outcome = if at == 7 { RequestOutcome::Refused } else { RequestOutcome::Done };
+            writer.record(timeline.origin() + Duration::from_millis(at), latency, outcome);
         }
         writer.flush();
-        let line = |goal| Progress { goal, written_at: None, is_shown: true }.line(&timeline, now);
+        Progress::new(goal).line(&timeline, timeline.origin() + Duration::from_secs(2))
+    }
+
+    #[test]
+    fn progress_line_shows_rate_latency_and_errors() {
+        let line = |goal| line_after_load(goal, Duration::from_millis(1));
         assert_eq!(
             line(Goal::Duration(Duration::from_secs(5))),
             "1000 req/s, p50 1004 us, p99 1004 us, 1 errors, 3 s left"
@@ -119,15 +116,7 @@ mod tests {
 
     #[test]
     fn submicrosecond_latencies_are_not_rounded_to_zero() {
-        let now = Instant::now();
-        let timeline = Timeline::new(now - Duration::from_secs(2));
-        let mut writer = timeline.writer();
-        for at in 0..2000 {
-            let ended_at = timeline.origin() + Duration::from_millis(at);
-            writer.record(ended_at, Duration::from_nanos(300), RequestOutcome::Done);
-        }
-        writer.flush();
-        let line = Progress::new(Goal::Requests(4000)).line(&timeline, now);
+        let line = line_after_load(Goal::Requests(4000), Duration::from_nanos(300));
         assert!(line.contains("p50 0.30 us"), "{line}");
     }
 

@@ -56,9 +56,7 @@ impl Latencies {
     /// Creates an empty histogram.
     #[must_use]
     pub fn new() -> Self {
-        let nanoseconds_max =
-            u64::try_from(LATENCY_MAX.as_nanos()).expect("an hour in nanoseconds fits in a u64");
-        let nanoseconds = Histogram::new_with_bounds(1, nanoseconds_max, SIGNIFICANT_DIGITS)
+        let nanoseconds = Histogram::new_with_bounds(1, nanos(LATENCY_MAX), SIGNIFICANT_DIGITS)
             .expect("the histogram bounds are valid");
         Self { nanoseconds }
     }
@@ -71,10 +69,7 @@ impl Latencies {
 
     #[inline]
     fn record_n(&mut self, latency: Duration, count: u32) {
-        self.nanoseconds.saturating_record_n(
-            u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX),
-            count.into(),
-        );
+        self.nanoseconds.saturating_record_n(nanos(latency), count.into());
     }
 
     /// Merges another histogram into this one.
@@ -91,8 +86,7 @@ impl Latencies {
     /// Returns the number of latencies above `bound`.
     #[must_use]
     pub fn count_above(&self, bound: Duration) -> u64 {
-        let bound = u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX);
-        self.count() - self.nanoseconds.count_between(0, bound)
+        self.count() - self.nanoseconds.count_between(0, nanos(bound))
     }
 
     /// Returns the latency in microseconds at `percentile` (0 to 100), or `None` if the histogram
@@ -141,6 +135,12 @@ impl Latencies {
     }
 }
 
+/// Converts a duration to nanoseconds, saturating at `u64::MAX`.
+#[inline]
+pub(crate) fn nanos(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+}
+
 /// Latency percentiles in microseconds, with three significant digits.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -176,9 +176,7 @@ impl Errors {
     /// Records an error reply.
     pub fn record_error(&mut self, text: &str) {
         self.error_replies += 1;
-        if self.first_error_reply.is_none() {
-            self.first_error_reply = Some(text.to_owned());
-        }
+        self.first_error_reply.get_or_insert_with(|| text.to_owned());
     }
 
     /// Merges the errors of another thread.
@@ -234,15 +232,12 @@ pub struct Sample {
 
 /// The results of a group of requests, without their latencies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Group {
-    /// Number of requests.
-    pub count: u64,
-    /// Number of reads that found no key.
-    pub missing: u64,
-    /// Number of error replies.
-    pub refused: u64,
-    /// The text of the first error reply.
-    pub first_error: Option<String>,
+pub(crate) struct Group {
+    /// All requests, including misses and errors.
+    pub(crate) count: u64,
+    pub(crate) missing: u64,
+    pub(crate) refused: u64,
+    pub(crate) first_error: Option<String>,
 }
 
 /// Counts of the replies that arrived within the measurement window, regardless of when their
@@ -281,7 +276,6 @@ pub struct Recorder {
     /// The start of the window, and its end if that is known in advance.
     #[serde(skip)]
     window: Option<(Instant, Option<Instant>)>,
-    /// This thread's writer for the timeline.
     #[serde(skip)]
     writer: Option<TimelineWriter>,
 }
@@ -293,8 +287,8 @@ impl Recorder {
         Self { writer: Some(writer), ..Self::default() }
     }
 
-    /// Like [`Self::with_timeline`], but for requests that may complete outside the window from `start`
-    /// to `end`.
+    /// Like [`Self::with_timeline`], but for requests that may complete outside the window from
+    /// `start` to `end`.
     #[must_use]
     pub fn within(writer: TimelineWriter, start: Instant, end: Option<Instant>) -> Self {
         let (replies, window) = (Some(Replies::default()), Some((start, end)));
@@ -316,8 +310,13 @@ impl Recorder {
             if sample.ended_at < start || end.is_some_and(|end| sample.ended_at >= end) {
                 return;
             }
-            replies.completed += u64::from(if answer.is_error() { 0 } else { count });
-            replies.refused += u64::from(if answer == RequestOutcome::Refused { count } else { 0 });
+            match answer {
+                RequestOutcome::Done | RequestOutcome::Missing => {
+                    replies.completed += u64::from(count)
+                }
+                RequestOutcome::Refused => replies.refused += u64::from(count),
+                RequestOutcome::Unanswered => {}
+            }
         }
         if let Some(writer) = &mut self.writer {
             writer.record_n(sample.ended_at, sample.response, answer, count);
@@ -339,7 +338,7 @@ impl Recorder {
         answer: RequestOutcome,
         count: u32,
     ) {
-        self.latencies_of(operation).record_n(latency, count);
+        self.latencies_at(operation.index()).record_n(latency, count);
         let count = u64::from(count);
         match answer {
             RequestOutcome::Done => self.completed += count,
@@ -377,15 +376,13 @@ impl Recorder {
 
     /// Records a request that received an error reply.
     pub fn record_error(&mut self, operation: Operation, sample: Sample, error: &dyn Display) {
-        if self.errors.first_error_reply.is_none() {
-            self.errors.first_error_reply = Some(error.to_string());
-        }
+        self.errors.first_error_reply.get_or_insert_with(|| error.to_string());
         self.record_sample(operation, sample, RequestOutcome::Refused);
     }
 
     /// Records a group of requests, of which one was timed.
-    pub fn record_group(&mut self, timed: Operation, sample: Sample, group: &Group) {
-        self.latencies_of(timed).record(sample.response);
+    pub(crate) fn record_group(&mut self, timed: Operation, sample: Sample, group: &Group) {
+        self.latencies_at(timed.index()).record(sample.response);
         self.completed += group.count - group.refused;
         self.missing += group.missing;
         self.errors.error_replies += group.refused;
@@ -412,10 +409,8 @@ impl Recorder {
 
     /// Merges the measurements of another thread.
     pub fn add(&mut self, other: &Self) {
-        for (index, latencies) in other.operations.iter().enumerate() {
-            if let Some(latencies) = latencies {
-                self.latencies_at(index).add(latencies);
-            }
+        for (index, latencies) in other.by_operation() {
+            self.latencies_at(index).add(latencies);
         }
         if let Some(service) = &other.service {
             self.service.get_or_insert_default().add(service);
@@ -449,11 +444,6 @@ impl Recorder {
     #[must_use]
     pub fn of(&self, operation: Operation) -> Option<&Latencies> {
         self.operations.get(operation.index())?.as_deref()
-    }
-
-    #[inline]
-    fn latencies_of(&mut self, operation: Operation) -> &mut Latencies {
-        self.latencies_at(operation.index())
     }
 
     #[inline]

@@ -17,18 +17,14 @@ use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
 use rustix::io::Errno;
 
-/// Size of the input buffer, in bytes.
 const INPUT_BYTES: usize = 256 << 10;
-
-/// Maximum bulk string size and maximum request size, in bytes.
-const LIMITS: (usize, usize) = (64 << 10, 128 << 10);
+const BULK_BYTES_MAX: usize = 64 << 10;
+const REQUEST_BYTES_MAX: usize = 128 << 10;
 
 const EVENTS_MAX: usize = 256;
 
-/// Interval between checks of the stop flag.
 const TICK: Duration = Duration::from_millis(20);
 
-/// The epoll token of the listening socket.
 const LISTENER: u64 = u64::MAX;
 
 /// A single pause during which no connection is served.
@@ -64,10 +60,6 @@ struct Peer {
 
 impl Responder {
     /// Listens on `address`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the address cannot be bound.
     pub fn bind(address: SocketAddr, stall: Option<Stall>) -> io::Result<Self> {
         let listener = TcpListener::bind(address)?;
         listener.set_nonblocking(true)?;
@@ -77,10 +69,6 @@ impl Responder {
     }
 
     /// Returns the listening address.
-    ///
-    /// # Errors
-    ///
-    /// Fails if `getsockname` does.
     pub fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
@@ -136,13 +124,11 @@ impl Responder {
     fn on_ready(&mut self, index: usize) {
         self.pause();
         let Some(peer) = &mut self.peers[index] else { return };
-        let is_first = self.stall_at.is_none();
         match peer.on_ready(&self.epoll, index) {
-            Ok(has_request) => {
-                if let (true, true, Some(stall)) = (is_first, has_request, self.stall) {
-                    self.stall_at = Some(Instant::now() + stall.after);
-                }
+            Ok(has_request) if has_request && self.stall_at.is_none() => {
+                self.stall_at = self.stall.map(|stall| Instant::now() + stall.after);
             }
+            Ok(_) => {}
             // Closing the socket also removes it from the epoll set.
             Err(_) => self.peers[index] = None,
         }
@@ -181,7 +167,7 @@ impl Peer {
     }
 
     fn process_requests(&mut self) -> io::Result<bool> {
-        let limits = Limits::new(LIMITS.0, LIMITS.1);
+        let limits = Limits::new(BULK_BYTES_MAX, REQUEST_BYTES_MAX);
         let (mut taken, mut has_request) = (0, false);
         loop {
             let input = &self.input[taken..self.filled];
@@ -205,6 +191,7 @@ impl Peer {
         Ok(has_request)
     }
 
+    /// Returns true if all output was written.
     fn flush(&mut self) -> io::Result<bool> {
         while self.written < self.output.len() {
             match self.stream.write(&self.output[self.written..]) {
@@ -227,20 +214,26 @@ mod tests {
     use crate::drivers::{Measurement, RemoteTarget, Target};
     use crate::options::parse_measure;
 
-    /// Measures one run against a responder.
-    fn measure(stall: Option<Stall>, line: &str) -> Measurement {
+    /// Calls `client` with the address of a responder, which is stopped afterwards.
+    fn with_responder<T>(stall: Option<Stall>, client: impl FnOnce(SocketAddr) -> T) -> T {
         let responder = Responder::bind("127.0.0.1:0".parse().unwrap(), stall).unwrap();
-        let url = format!("resp://{}", responder.address().unwrap());
+        let address = responder.address().unwrap();
         let stop = Arc::new(AtomicBool::new(false));
-        let ended = Arc::clone(&stop);
-        let server = thread::spawn(move || responder.serve(&ended));
-        let options = parse_measure(&url, line);
-        let workload = options.workload.workload().unwrap();
-        let mut target = RemoteTarget::open(&url, workload, options).unwrap();
-        let measurement = target.measure().unwrap();
+        let should_stop = Arc::clone(&stop);
+        let server = thread::spawn(move || responder.serve(&should_stop));
+        let result = client(address);
         stop.store(true, Ordering::Relaxed);
         server.join().unwrap().unwrap();
-        measurement
+        result
+    }
+
+    fn measure(stall: Option<Stall>, line: &str) -> Measurement {
+        with_responder(stall, |address| {
+            let url = format!("resp://{address}");
+            let options = parse_measure(&url, line);
+            let workload = options.workload.workload().unwrap();
+            RemoteTarget::open(&url, workload, options).unwrap().measure().unwrap()
+        })
     }
 
     #[test]
@@ -269,20 +262,15 @@ mod tests {
 
     #[test]
     fn protocol_error_closes_only_that_connection() {
-        let responder = Responder::bind("127.0.0.1:0".parse().unwrap(), None).unwrap();
-        let address = responder.address().unwrap();
-        let stop = Arc::new(AtomicBool::new(false));
-        let ended = Arc::clone(&stop);
-        let server = thread::spawn(move || responder.serve(&ended));
-        let mut good = TcpStream::connect(address).unwrap();
-        let mut bad = TcpStream::connect(address).unwrap();
-        bad.write_all(b"*1\r\n$-7\r\n").unwrap();
-        assert_eq!(bad.read(&mut [0; 16]).unwrap(), 0);
-        good.write_all(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n").unwrap();
-        let mut reply = [0; 8];
-        good.read_exact(&mut reply).unwrap();
-        assert_eq!(&reply, b"$2\r\nok\r\n");
-        stop.store(true, Ordering::Relaxed);
-        server.join().unwrap().unwrap();
+        with_responder(None, |address| {
+            let mut good = TcpStream::connect(address).unwrap();
+            let mut bad = TcpStream::connect(address).unwrap();
+            bad.write_all(b"*1\r\n$-7\r\n").unwrap();
+            assert_eq!(bad.read(&mut [0; 16]).unwrap(), 0);
+            good.write_all(b"*2\r\n$3\r\nGET\r\n$1\r\nk\r\n").unwrap();
+            let mut reply = [0; 8];
+            good.read_exact(&mut reply).unwrap();
+            assert_eq!(&reply, b"$2\r\nok\r\n");
+        });
     }
 }

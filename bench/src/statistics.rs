@@ -134,7 +134,7 @@ pub struct Ratio {
 }
 
 impl Ratio {
-    /// Computes the paired ratio, corrected for a `family` of that many ratios. Returns `None` if
+    /// Computes the paired ratio, corrected for `family_size` comparisons. Returns `None` if
     /// `pairs` is empty or contains a value that is not positive.
     #[must_use]
     pub fn of(pairs: impl IntoIterator<Item = (f64, f64)>, family: usize) -> Option<Self> {
@@ -149,7 +149,7 @@ impl Ratio {
         let (a, b) = (Logarithms::of(a.iter().copied())?, Logarithms::of(b.iter().copied())?);
         let noise = a.noise.zip(b.noise).map(|((a, a_freedom), (b, b_freedom))| {
             let freedom = (a + b).powi(2) / (a * a / a_freedom + b * b / b_freedom);
-            // With zero variance `freedom` is NaN, which `max` replaces with 1.
+            // With zero variance the quotient is NaN, which `max` replaces with 1.
             (a + b, freedom.max(1.0))
         });
         let difference = Logarithms { count: a.count.min(b.count), mean: a.mean - b.mean, noise };
@@ -187,13 +187,11 @@ mod tests {
         // methods, 1.3.6.7.2.
         for (family, quantile) in [(1, 4.303), (5, 9.925)] {
             let ratio = Ratio::of([0.1, 0.2, 0.3_f64].map(|it| (it.exp(), 1.0)), family).unwrap();
-            let ((low, high), margin) =
-                (ratio.estimate.interval().unwrap(), quantile * 0.1 / 3.0_f64.sqrt());
+            let (low, high) = ratio.estimate.interval().unwrap();
+            let margin = quantile * 0.1 / 3.0_f64.sqrt();
             assert!((ratio.estimate.mean.ln() - 0.2).abs() < 1e-9);
-            assert!(
-                (low.ln() - (0.2 - margin)).abs() < 1e-4
-                    && (high.ln() - (0.2 + margin)).abs() < 1e-4
-            );
+            assert!((low.ln() - (0.2 - margin)).abs() < 1e-4);
+            assert!((high.ln() - (0.2 + margin)).abs() < 1e-4);
             assert_eq!((ratio.verdict, ratio.estimate.count), (Verdict::NoDifference, 3));
         }
     }

@@ -67,7 +67,7 @@ impl<T: Copy> Default for Summary<T> {
 }
 
 impl<T: Copy> Summary<T> {
-    /// Builds a summary by calling `of` for each metric.
+    /// Builds a summary by calling `value` for each metric.
     pub fn new(of: impl Fn(Metric) -> Option<T>) -> Self {
         let [rate, p50_us, p99_us, p99_9_us, server_cpu_us_per_request] = Metric::ALL.map(of);
         Self { rate, p50_us, p99_us, p99_9_us, server_cpu_us_per_request }
@@ -99,7 +99,7 @@ impl Summary {
         Summary::new(|metric| Estimate::of(rounds.iter().filter_map(|it| it.get(metric))))
     }
 
-    /// Computes the paired ratios of `a` to `b`, each corrected for a `family` of that many ratios.
+    /// Computes the paired ratios of `a` to `b`, each corrected for `family_size` comparisons.
     #[must_use]
     pub fn ratios(a: &[Self], b: &[Self], family: usize) -> Summary<Ratio> {
         let pairs =

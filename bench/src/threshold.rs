@@ -7,6 +7,15 @@ use crate::report::units;
 use crate::statistics::Estimate;
 use crate::summary::{Metric, Summary};
 
+/// The kind of value with which a [`Threshold`] is compared.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Basis {
+    /// The result of one target.
+    Absolute,
+    /// The ratio between the results of two targets.
+    Ratio,
+}
+
 /// A condition such as `p99>5ms`, or `rate<0.95` for a ratio.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Threshold {
@@ -31,9 +40,10 @@ impl FromStr for Threshold {
             let (limit, is_above) = (number.or_else(time)?, text.contains('>'));
             Some(Self { text: text.to_owned(), metric, is_above, limit, is_time: number.is_none() })
         };
-        text.split_once(['<', '>'])
-            .and_then(parse)
-            .ok_or("expected a metric (rate, p50, p99, p99.9 or cpu), < or >, and a limit, such as 'p99>5ms'")
+        text.split_once(['<', '>']).and_then(parse).ok_or(
+            "expected a metric (rate, p50, p99, p99.9 or cpu), < or >, and a limit, such as \
+                'p99>5ms'",
+        )
     }
 }
 
@@ -45,12 +55,9 @@ impl fmt::Display for Threshold {
 
 impl Threshold {
     /// Checks that the limit has the same unit as the value that it is compared with.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message if the units differ.
-    pub fn check(&self, is_ratio: bool) -> Result<(), String> {
-        let why = match (self.is_time, self.metric) {
+    pub(crate) fn check(&self, basis: Basis) -> Result<(), String> {
+        let is_ratio = basis == Basis::Ratio;
+        let reason = match (self.is_time, self.metric) {
             (true, _) if is_ratio => "a comparison yields ratios: give a number, such as 'p99>1.2'",
             (true, Metric::Rate) => "the limit for rate must be a number of requests per second",
             (false, metric) if !is_ratio && metric != Metric::Rate => {
@@ -58,25 +65,22 @@ impl Threshold {
             }
             _ => return Ok(()),
         };
-        Err(format!("{self}: {why}"))
+        Err(format!("{self}: {reason}"))
     }
 
     /// Returns a message if the condition holds over the whole confidence interval, or for the
-    /// value of a single run.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the metric was not measured, or if a ratio has no confidence interval.
-    pub fn evaluate(
+    /// value of a single run. Fails if the metric was not measured, or if a ratio has no confidence
+    /// interval.
+    pub(crate) fn evaluate(
         &self,
         metrics: &Summary<Estimate>,
-        is_ratio: bool,
+        basis: Basis,
     ) -> Result<Option<String>, String> {
         let name = self.metric.name();
         let found = metrics.get(self.metric).ok_or_else(|| {
             format!("{self}: {name} was not measured in every round, or is only a lower bound")
         })?;
-        let single = (!is_ratio).then_some((found.mean, found.mean));
+        let single = (basis == Basis::Absolute).then_some((found.mean, found.mean));
         let interval = found.interval().or(single);
         let (low, high) = interval.ok_or_else(|| {
             format!(
@@ -91,42 +95,38 @@ impl Threshold {
 
 #[cfg(test)]
 mod tests {
+    use super::Basis::{Absolute, Ratio};
     use super::*;
 
     fn evaluate(
         text: &str,
         mean: f64,
         interval: Option<(f64, f64)>,
-        is_ratio: bool,
+        basis: Basis,
     ) -> Result<bool, String> {
         let threshold: Threshold = text.parse()?;
-        threshold.check(is_ratio)?;
+        threshold.check(basis)?;
         let (interval_low, interval_high) = interval.unzip();
         let found = Estimate { count: 5, mean, interval_low, interval_high };
         let metrics = Summary { server_cpu_us_per_request: None, ..Summary::new(|_| Some(found)) };
-        Ok(threshold.evaluate(&metrics, is_ratio)?.is_some())
+        Ok(threshold.evaluate(&metrics, basis)?.is_some())
     }
 
     #[test]
     fn condition_holds_only_for_the_whole_interval() {
-        assert_eq!(evaluate("rate<0.95", 0.9, Some((0.85, 0.94)), true), Ok(true));
-        assert_eq!(evaluate("rate<0.95", 0.9, Some((0.8, 1.0)), true), Ok(false));
-        assert_eq!(evaluate("p99 > 5ms", 5001.0, None, false), Ok(true));
-        assert_eq!(evaluate("p99>5ms", 6000.0, Some((4000.0, 9000.0)), false), Ok(false));
+        assert_eq!(evaluate("rate<0.95", 0.9, Some((0.85, 0.94)), Ratio), Ok(true));
+        assert_eq!(evaluate("rate<0.95", 0.9, Some((0.8, 1.0)), Ratio), Ok(false));
+        assert_eq!(evaluate("p99 > 5ms", 5001.0, None, Absolute), Ok(true));
+        assert_eq!(evaluate("p99>5ms", 6000.0, Some((4000.0, 9000.0)), Absolute), Ok(false));
     }
 
     #[test]
     fn invalid_or_undecidable_condition_is_an_error() {
-        for (text, is_ratio) in [
-            ("p99>5", false),
-            ("p99>5ms", true),
-            ("rate<1s", false),
-            ("p98>1ms", false),
-            ("rate<NaN", false),
-            ("cpu>1us", false),
-            ("rate<1", true),
-        ] {
-            assert!(evaluate(text, 1.0, None, is_ratio).is_err(), "{text}");
+        for text in ["p99>5", "rate<1s", "p98>1ms", "rate<NaN", "cpu>1us"] {
+            assert!(evaluate(text, 1.0, None, Absolute).is_err(), "{text}");
+        }
+        for text in ["p99>5ms", "rate<1"] {
+            assert!(evaluate(text, 1.0, None, Ratio).is_err(), "{text}");
         }
     }
 }

@@ -3,13 +3,13 @@
 //! Each load thread buffers its results and flushes them every 100 ms, so it takes the lock only
 //! ten times per second. A long run gets wider intervals instead of more points.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Counts, RequestOutcome};
+use crate::record::{Counts, RequestOutcome, nanos};
 
 /// The initial interval width.
 const WIDTH_MIN: Duration = Duration::from_millis(100);
@@ -117,10 +117,12 @@ impl Timeline {
     /// Creates an empty timeline that starts at `origin`.
     #[must_use]
     pub fn new(origin: Instant) -> Arc<Self> {
-        Arc::new(Self {
-            origin,
-            buckets: Mutex::new(Buckets { width: WIDTH_MIN, all: Vec::new() }),
-        })
+        let buckets = Mutex::new(Buckets { width: WIDTH_MIN, all: Vec::new() });
+        Arc::new(Self { origin, buckets })
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Buckets> {
+        self.buckets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the start time.
@@ -140,10 +142,10 @@ impl Timeline {
         }
     }
 
-    /// Returns the points whose intervals lie completely within `window`.
+    /// Returns the points whose intervals end within `window`, with a tolerance of 10 ms.
     #[must_use]
     pub fn points(&self, window: Duration) -> Vec<TimelinePoint> {
-        let buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let buckets = self.lock();
         let width = buckets.width;
         // The timeline has at most a few hundred points, so the index fits in a `u32`.
         let starts = (0..).map(|index| width * index);
@@ -156,7 +158,7 @@ impl Timeline {
     /// Aggregates roughly the last second before `now`. Returns `None` if no data is available yet.
     #[must_use]
     pub fn latest(&self, now: Instant) -> Option<TimelinePoint> {
-        let buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let buckets = self.lock();
         let elapsed = now.checked_duration_since(self.origin)?;
         // Skip the last point, which the load threads are still filling.
         let end = index_of(elapsed, buckets.width).min(buckets.all.len()).checked_sub(1)?;
@@ -171,13 +173,12 @@ impl Timeline {
     /// Returns the counts of successful and failed requests that have been flushed so far.
     #[must_use]
     pub fn counts(&self) -> (u64, u64) {
-        let buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
-        buckets.all.iter().fold((0, 0), |sum, it| (sum.0 + it.completed, sum.1 + it.errors))
+        self.lock().all.iter().fold((0, 0), |sum, it| (sum.0 + it.completed, sum.1 + it.errors))
     }
 
     /// Serializes all results for [`Timeline::import`] on another machine.
     pub(crate) fn export(&self) -> Vec<SentBucket> {
-        let buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let buckets = self.lock();
         let sent = |(bucket, index): (&Bucket, u32)| {
             let recorded = bucket.nanoseconds.iter_recorded();
             SentBucket {
@@ -196,7 +197,7 @@ impl Timeline {
     /// Merges the results of a timeline with the same origin.
     pub(crate) fn import(&self, sent: &[SentBucket]) {
         for SentBucket { start, width, nanoseconds, completed, errors } in sent {
-            let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut buckets = self.lock();
             while buckets.width < *width && buckets.width < Duration::from_nanos(NANOSECONDS_MAX) {
                 buckets.widen();
             }
@@ -208,7 +209,7 @@ impl Timeline {
     }
 
     fn add(&self, at: Duration, bucket: &Bucket) {
-        let mut buckets = self.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut buckets = self.lock();
         while index_of(at, buckets.width) >= POINTS_MAX {
             buckets.widen();
         }
@@ -221,6 +222,7 @@ impl Timeline {
 }
 
 impl Buckets {
+    /// Doubles the interval width by merging adjacent buckets.
     fn widen(&mut self) {
         self.width *= 2;
         let mut wider: Vec<Bucket> = Vec::with_capacity(POINTS_MAX);
@@ -265,33 +267,22 @@ impl TimelineWriter {
         answer: RequestOutcome,
         count: u32,
     ) {
-        self.add(
-            now,
-            (latency, count),
-            count.into(),
-            if answer.is_error() { count.into() } else { 0 },
-        );
+        let errors = if answer.is_error() { count } else { 0 };
+        self.add(now, latency, count, count.into(), errors.into());
     }
 
     /// Records `count` requests that completed at `now`, of which one was timed.
     #[inline]
     pub fn record_group(&mut self, now: Instant, latency: Duration, count: u64, errors: u64) {
-        self.add(now, (latency, 1), count, errors);
+        self.add(now, latency, 1, count, errors);
     }
 
     #[inline]
-    fn add(
-        &mut self,
-        now: Instant,
-        (latency, timed_count): (Duration, u32),
-        count: u64,
-        errors: u64,
-    ) {
+    fn add(&mut self, now: Instant, latency: Duration, timed_count: u32, count: u64, errors: u64) {
         if now >= self.until {
             self.advance_interval(now);
         }
-        let nanoseconds = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
-        self.bucket.nanoseconds.saturating_record_n(nanoseconds.max(1), timed_count);
+        self.bucket.nanoseconds.saturating_record_n(nanos(latency).max(1), timed_count);
         self.bucket.completed += count - errors;
         self.bucket.errors += errors;
         self.is_empty = false;
@@ -326,17 +317,25 @@ mod tests {
         Duration::from_millis(count)
     }
 
+    /// Returns a timeline with one successful request at each offset, given in milliseconds.
+    fn timeline_with(offsets: impl IntoIterator<Item = u64>) -> Arc<Timeline> {
+        let timeline = Timeline::new(Instant::now());
+        let mut writer = timeline.writer();
+        for offset in offsets {
+            writer.record(timeline.origin() + millis(offset), millis(1), RequestOutcome::Done);
+        }
+        writer.flush();
+        timeline
+    }
+
     #[test]
     fn timeline_sums_threads_by_completion_time() {
         let timeline = Timeline::new(Instant::now());
         for thread in 0..2 {
             let mut writer = timeline.writer();
             for at in 0..1000 {
-                let answer = if at == 250 && thread == 1 {
-                    RequestOutcome::Refused
-                } else {
-                    RequestOutcome::Done
-                };
+                let fails = at == 250 && thread == 1;
+                let answer = if fails { RequestOutcome::Refused } else { RequestOutcome::Done };
                 writer.record(timeline.origin() + millis(at), millis(1 + at / 500), answer);
             }
             writer.flush();
@@ -354,12 +353,7 @@ mod tests {
 
     #[test]
     fn pause_shows_as_points_without_requests() {
-        let timeline = Timeline::new(Instant::now());
-        let mut writer = timeline.writer();
-        writer.record(timeline.origin(), millis(1), RequestOutcome::Done);
-        writer.record(timeline.origin() + millis(350), millis(300), RequestOutcome::Done);
-        writer.flush();
-        let points = timeline.points(millis(400));
+        let points = timeline_with([0, 350]).points(millis(400));
         let rates: Vec<f64> = points.iter().map(|it| it.rate).collect();
         assert_eq!(rates, [10.0, 0.0, 0.0, 10.0]);
         assert_eq!(points[1].p99_us, None);
@@ -367,26 +361,13 @@ mod tests {
 
     #[test]
     fn incomplete_interval_is_omitted() {
-        let timeline = Timeline::new(Instant::now());
-        let mut writer = timeline.writer();
-        writer.record(timeline.origin() + millis(150), millis(1), RequestOutcome::Done);
-        writer.flush();
-        assert_eq!(timeline.points(millis(160)).len(), 1);
+        assert_eq!(timeline_with([150]).points(millis(160)).len(), 1);
     }
 
     #[test]
     fn long_runs_have_wider_points() {
-        let timeline = Timeline::new(Instant::now());
-        let mut writer = timeline.writer();
         let seconds = 4 * 3600;
-        for at in 0..seconds {
-            writer.record(
-                timeline.origin() + Duration::from_secs(at),
-                millis(1),
-                RequestOutcome::Done,
-            );
-        }
-        writer.flush();
+        let timeline = timeline_with((0..seconds).map(|it| it * 1000));
         let points = timeline.points(Duration::from_secs(seconds));
         assert!(points.len() <= POINTS_MAX);
         let answered: f64 = points.iter().map(|it| it.rate * it.seconds).sum();
@@ -396,12 +377,8 @@ mod tests {
     #[test]
     fn latest_is_about_the_last_second() {
         let timeline = Timeline::new(Instant::now());
-        let mut writer = timeline.writer();
         assert_eq!(timeline.latest(timeline.origin() + millis(50)), None);
-        for at in 0..3000 {
-            writer.record(timeline.origin() + millis(at), millis(1), RequestOutcome::Done);
-        }
-        writer.flush();
+        let timeline = timeline_with(0..3000);
         let latest = timeline.latest(timeline.origin() + millis(3000)).unwrap();
         assert!((latest.rate - 1000.0).abs() < 1e-6);
         assert!((latest.seconds - 1.0).abs() < 1e-6);

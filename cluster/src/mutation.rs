@@ -138,6 +138,7 @@ struct Root {
 
 const ROOT_BYTES: usize = size_of::<Root>();
 const KEY_LEN_BITS: u32 = 24;
+const KEY_LEN_MASK: u32 = (1 << KEY_LEN_BITS) - 1;
 const EXPIRY_BITS: u32 = 48;
 /// Set if a value is present. Otherwise the mutation is a deletion.
 const HAS_VALUE: u32 = 1 << 31;
@@ -171,9 +172,8 @@ impl Draft {
     /// Panics if the key is longer than [`KEY_LEN_MAX`].
     #[must_use]
     pub fn new(key: &[u8], value: Option<&[u8]>, expires_at: Option<WallTime>) -> Self {
-        Self::from(Rc::new(encode(
-            &Mutation::new(key, value, Version::ZERO).with_expiry(expires_at),
-        )))
+        let mutation = Mutation::new(key, value, Version::ZERO).with_expiry(expires_at);
+        Self(Rc::new(encode(&mutation)))
     }
 
     /// Returns the mutation with the most recently stamped version, or [`Version::ZERO`] before the
@@ -273,8 +273,8 @@ pub fn access(bytes: &[u8]) -> Result<Mutation<'_>, AccessError> {
     let root = rkyv::access::<Root, rancor::Error>(bytes).map_err(|_| AccessError)?;
     let payload = &bytes[..bytes.len() - ROOT_BYTES];
     let key_len_and_flags = root.key_len_and_flags.to_native();
-    let key_len = key_len_and_flags & ((1 << KEY_LEN_BITS) - 1);
-    let flags = key_len_and_flags & !((1 << KEY_LEN_BITS) - 1);
+    let key_len = key_len_and_flags & KEY_LEN_MASK;
+    let flags = key_len_and_flags & !KEY_LEN_MASK;
     let (key, value) = payload.split_at_checked(key_len as usize).ok_or(AccessError)?;
     let (has_value, has_expiry) = (flags & HAS_VALUE != 0, flags & HAS_EXPIRY != 0);
     let expiry_and_node = root.expiry_and_node.to_native();
@@ -326,7 +326,6 @@ mod tests {
             prop_assert_eq!(access(&shifted[1..]), Ok(mutation));
         }
 
-        /// The attempts of a draft differ only in their version.
         #[test]
         fn retried_draft_differs_only_in_version(
             key: Vec<u8>, value: Option<Vec<u8>>, tries: Vec<(u64, u16)>,

@@ -4,7 +4,7 @@
 //! ```text
 //!  | value | receipts ... | their length 4 | type of the value 1 |
 //!
-//!  receipt:  | id 16 | sequence 8 | request 8 | until 8 | length 2 | reply |
+//!  receipt:  | id 16 | sequence 8 | request 8 | expiry 8 | length 2 | reply |
 //! ```
 //!
 //! This is the layout of a [`ValueType::WithReceipts`] record. Integers are little-endian, and
@@ -88,7 +88,7 @@ pub fn split(value_type: ValueType, bytes: &[u8]) -> (ValueType, &[u8], Receipts
 ///
 /// # Panics
 ///
-/// Panics if a reply is longer than [`ANSWER_BYTES_MAX`].
+/// May panic if a reply is longer than [`ANSWER_BYTES_MAX`].
 #[must_use]
 pub fn join<'a>(
     value_type: ValueType,
@@ -97,7 +97,7 @@ pub fn join<'a>(
 ) -> Option<(ValueType, Vec<u8>)> {
     let mut bytes = value.to_vec();
     for Receipt { id, sequence, request, until, answer } in receipts {
-        let len = u16::try_from(answer.len()).expect("an answer is short");
+        let len = u16::try_from(answer.len()).expect("a reply's length fits u16");
         bytes.extend(id.to_le_bytes());
         bytes.extend([sequence, request, until.as_millis()].map(u64::to_le_bytes).as_flattened());
         bytes.extend(len.to_le_bytes());

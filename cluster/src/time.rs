@@ -113,6 +113,7 @@ impl fmt::Display for WallTime {
         write!(f, "{}.{:03}", self.0 / 1_000, self.0 % 1_000)
     }
 }
+
 /// A reading of both clocks, as a driver passes it to a state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Now {

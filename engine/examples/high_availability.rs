@@ -62,8 +62,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         missing.retain(|key| !is_there(key));
     }
     println!(
-        "{written} orders written while a node restarted, {refused} failed; the slowest took {longest:?}, and \
-         the node has them all"
+        "{written} orders written while a node restarted, {refused} failed; the slowest took \
+         {longest:?}, and the node has them all"
     );
     [third, second, first].into_iter().try_for_each(Engine::shutdown)?;
     std::fs::remove_dir_all(place)?;

@@ -40,9 +40,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     let engine = Engine::builder().cores(1).storage("memory").service(serve).open()?;
 
-    let socket = TcpStream::connect(addresses.recv()??)?;
+    let mut socket = TcpStream::connect(addresses.recv()??)?;
     socket.set_nodelay(true)?;
-    let (mut lines, mut socket) = (BufReader::new(socket.try_clone()?).lines(), socket);
+    let mut lines = BufReader::new(socket.try_clone()?).lines();
     let started = Instant::now();
     for _ in 0..COUNT {
         socket.write_all(b"ada\n")?;
@@ -58,9 +58,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Serves one client.
 async fn answer(local: Local, socket: Socket) {
-    let (mut socket, mut name) = (futures_lite::io::BufReader::new(socket), String::new());
+    let mut socket = futures_lite::io::BufReader::new(socket);
+    let mut name = String::new();
     while matches!(socket.read_line(&mut name).await, Ok(1..)) {
         let Ok(count) = local.increment(name.trim_end(), 1).await else { return };
         let reply = format!("{count}\n");

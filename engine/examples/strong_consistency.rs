@@ -46,7 +46,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
 /// Draws numbers from one node. Returns them with the number of calls whose outcome is unknown.
 fn draw_numbers(handle: &Handle) -> (Vec<i64>, usize) {
-    let (store, mut numbers, mut lost) = (handle.blocking(), Vec::new(), 0);
+    let store = handle.blocking();
+    let (mut numbers, mut lost) = (Vec::new(), 0);
     while numbers.len() < NUMBERS_EACH {
         // Read-modify-write calls use consensus among the replicas, regardless of the handle's
         // consistency level.

@@ -28,10 +28,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
                         .set(format!("latest:{thread}"), round.to_string())
                         .get(format!("latest:{}", (thread + 1) % THREAD_COUNT))
                         .run_blocking();
-                    for result in results {
-                        if let Err(error) = result {
-                            eprintln!("thread {thread}: {error}");
-                        }
+                    for error in results.into_iter().filter_map(Result::err) {
+                        eprintln!("thread {thread}: {error}");
                     }
                 }
             });

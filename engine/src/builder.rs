@@ -19,6 +19,9 @@ use crate::server::{driver::ServerCore as CoreDriver, plugin::ServerPlugin as No
 #[cfg(doc)]
 use crate::{Handle, SetOptions};
 
+/// Maximum size of the shared read cache.
+const SHARED_READS_BYTES_MAX: usize = 16 << 30;
+
 /// Options for opening an engine.
 pub struct Builder {
     pub(crate) config: Config,
@@ -127,10 +130,10 @@ impl Builder {
 
     /// Sets the size of the shared read cache, from which callers read records on their own threads
     /// (see [`Handle::get`]). The default is 64 MiB, allocated on demand and in huge pages where
-    /// available. 0 disables the cache.
+    /// available. 0 disables the cache, and the size is capped at 16 GiB.
     #[must_use]
     pub fn shared_reads(mut self, bytes: usize) -> Self {
-        self.config.shared_reads = (bytes > 0).then_some(bytes.min(16 << 30));
+        self.config.shared_reads = (bytes > 0).then_some(bytes.min(SHARED_READS_BYTES_MAX));
         self
     }
 

@@ -106,7 +106,6 @@ pub enum OpenError {
     },
 }
 
-/// Builds the error for an option with an unusable value.
 pub(crate) fn invalid_option(option: &'static str, problem: &str) -> OpenError {
     OpenError::Option { option, problem: problem.to_owned() }
 }

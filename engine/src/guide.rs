@@ -1,8 +1,10 @@
 //! The user and maintainer guide, built from the chapters in `engine/docs`.
 
-/// Defines the link targets for the rustdoc pages of the chapters. Each chapter ends with its own definitions of these
-/// labels, which point to files. The first definition of a label wins, so this list is placed before the chapter's text.
-/// Links to files that have no rustdoc page assume that the documentation is in `target/doc`.
+/// Defines the link targets for the rustdoc pages of the chapters.
+///
+/// Each chapter ends with its own definitions of these labels, which point to files. The first
+/// definition of a label wins, so this list is placed before the chapter's text. Links to files
+/// that have no rustdoc page assume that the documentation is in `target/doc`.
 macro_rules! links {
     () => {
         "

@@ -67,9 +67,8 @@ mod tests {
     #[test]
     fn free_addresses_avoid_ephemeral_ports() {
         let ephemeral = ephemeral_ports();
-        let (one, other) =
-            (free_address(Ipv4Addr::LOCALHOST.into()), free_address(Ipv4Addr::LOCALHOST.into()));
-        let (one, other) = (one.unwrap().port(), other.unwrap().port());
+        let [one, other] =
+            [(); 2].map(|()| free_address(Ipv4Addr::LOCALHOST.into()).unwrap().port());
         assert_ne!(one, other);
         if ephemeral != (1_024..=u16::MAX) {
             assert!(
@@ -87,9 +86,6 @@ mod tests {
         let next = free_address(ip).unwrap();
         let _held = UdpSocket::bind((ip, next.port() + 1));
         assert_ne!(free_address(ip).unwrap().port(), next.port());
-        assert!(
-            free_address(Ipv4Addr::new(192, 0, 2, 1).into()).is_err(),
-            "no address of this machine"
-        );
+        assert!(free_address([192, 0, 2, 1].into()).is_err(), "the address is not local");
     }
 }

@@ -33,7 +33,7 @@ struct Relay {
 
 impl Relay {
     fn transport(fault: Fault) -> Transport {
-        let tcp = Registry::new().get("tcp").expect("it is built in").clone();
+        let tcp = Registry::new().get("tcp").expect("the transport is built in").clone();
         Transport::new(tcp.encryption(), move |options| {
             let Endpoint { streams, datagrams } = tcp.open(options)?;
             Ok(Endpoint { streams: Arc::new(Self { tcp: streams, fault }), datagrams })
@@ -48,13 +48,9 @@ impl Streams for Relay {
         let (user, mut own) = UnixStream::pair()?;
         spawn(move || {
             let mut connecting = [PollFd::new(&dialled.socket, PollFlags::OUT)];
-            poll(&mut connecting, None).expect("it ends");
+            poll(&mut connecting, None).expect("poll succeeds");
             if tcp.finish(&dialled.socket).is_ok() && own.write_all(b"+").is_ok() {
-                join(
-                    fault,
-                    own,
-                    Arc::into_inner(dialled.socket).expect("there is no other reference"),
-                );
+                join(fault, own, Arc::into_inner(dialled.socket).expect("the socket is unshared"));
             }
         });
         Ok(Dialled { socket: Arc::new(user.into()), ready: Interest::Readable })
@@ -80,9 +76,9 @@ impl Streams for Relay {
 /// Copies bytes between two sockets in both directions.
 fn join(fault: Fault, near: UnixStream, far: OwnedFd) {
     let far = TcpStream::from(far);
-    far.set_nonblocking(false).expect("it is a socket");
-    let (near_reader, far_reader) =
-        (near.try_clone().expect("a copy"), far.try_clone().expect("a copy"));
+    far.set_nonblocking(false).expect("the descriptor is a socket");
+    let near_reader = near.try_clone().expect("dup succeeds");
+    let far_reader = far.try_clone().expect("dup succeeds");
     let how = if fault == Fault::NoHalfClose { Shutdown::Both } else { Shutdown::Write };
     spawn(move || read_all(fault, near_reader, far, move |far| far.shutdown(how)));
     spawn(move || read_all(fault, far_reader, near, move |near| near.shutdown(how)));
@@ -129,23 +125,23 @@ fn write_all<W: Write>(
 }
 
 #[test]
-fn tcp_keeps_the_contract() {
-    contract::check(Registry::new().get("tcp").expect("it is built in"));
+fn tcp_satisfies_contract() {
+    contract::check(Registry::new().get("tcp").expect("the transport is built in"));
 }
 
 #[cfg(feature = "quic")]
 #[test]
-fn quic_keeps_the_contract() {
-    contract::check(Registry::new().get("quic").expect("it is built in"));
+fn quic_satisfies_contract() {
+    contract::check(Registry::new().get("quic").expect("the transport is built in"));
 }
 
 #[test]
-fn transport_of_another_crate_keeps_the_contract() {
+fn transport_of_another_crate_satisfies_contract() {
     contract::check(&Relay::transport(Fault::None));
 }
 
 #[test]
-#[should_panic(expected = "order: wrong byte at this position")]
+#[should_panic(expected = "order: wrong byte at offset")]
 fn contract_catches_reordering() {
     contract::check(&Relay::transport(Fault::Reorder));
 }

@@ -22,12 +22,11 @@ const CLEARED: u8 = 1;
 /// The writing end of the change log, owned by the store.
 pub struct ChangeLog {
     log: SyncLog,
-    // Scratch buffer in which an entry is encoded.
     entry: AlignedVec,
     /// Groups of entries that are not visible yet. Each pair holds the WAL position that must
     /// become durable and the sequence number below which entries are then visible.
     pending: VecDeque<(LogPosition, Sequence)>,
-    // Entries with sequence numbers below this value are visible to followers.
+    /// Entries with sequence numbers below this value are visible to followers.
     visible: Arc<AtomicU64>,
 }
 
@@ -93,10 +92,10 @@ impl ChangeLog {
             _ => self.pending.push_back((appended, next)),
         }
         let mut visible = None;
-        while let Some((_, visible_end)) =
-            self.pending.front().filter(|(required, _)| *required <= durable)
+        while let Some(&(position, end)) = self.pending.front()
+            && position <= durable
         {
-            visible = Some(*visible_end);
+            visible = Some(end);
             self.pending.pop_front();
         }
         if let Some(visible_end) = visible {
@@ -148,7 +147,7 @@ mod tests {
                 .with_expiry(Some(WallTime::from_millis(9)))
         };
         let first = reader.next();
-        assert!(!log.settle(LogPosition(1), LogPosition(0)), "there is nothing");
+        assert!(!log.settle(LogPosition(1), LogPosition(0)), "the log is empty");
         log.push(&set(1));
         assert!(!log.settle(LogPosition(1), LogPosition(0)));
         log.push(&set(2));
@@ -168,15 +167,14 @@ mod tests {
     #[test]
     fn slow_follower_learns_the_oldest_position() {
         let (mut log, reader) = change_log(0);
-        let (first, value) = (reader.next(), [7; 1_000]);
+        let first = reader.next();
         for timestamp in 1..=1_000 {
-            let (version, value) = (version(timestamp), Some(&value[..]));
-            log.push(&Mutation::new(b"key", value, version));
+            log.push(&Mutation::new(b"key", Some(&[7; 1_000]), version(timestamp)));
         }
         log.settle(LogPosition(0), LogPosition(0));
         let mut buffer = AlignedVec::new();
         let Seen::Overrun { oldest } = reader.read(first, &mut buffer) else {
-            panic!("64 KiB hold no megabyte")
+            panic!("1 MB of entries must overrun a 64 KiB log")
         };
         assert!(oldest > first);
         assert!(matches!(reader.read(oldest, &mut buffer), Seen::Changed(_)));

@@ -21,7 +21,6 @@
 
 use gridkv_cluster::Token;
 
-/// The maximum value of a counter.
 const COUNT_MAX: u64 = 15;
 /// Size of a typical record in bytes, used to estimate how many keys fit into a memory limit.
 const RECORD_BYTES_TYPICAL: u64 = 128;
@@ -40,6 +39,7 @@ const _: () = assert!(WORDS_PER_BLOCK * size_of::<u64>() == CACHE_LINE_BYTES);
 const WORDS_PER_ACCESS_MAX: u64 = 256;
 const BLOCK_COUNT_MIN: u64 = 16;
 const BLOCK_COUNT_MAX: u64 = 1 << 20;
+/// Block count for a store without a memory limit.
 const BLOCK_COUNT_UNBOUNDED: u64 = 4_096;
 const ROW_COUNT: usize = 4;
 /// Mask that clears the bits which halving shifts from one counter into its neighbour.
@@ -66,10 +66,8 @@ struct Counter {
 }
 
 impl Sketch {
-    /// Creates a sketch for a store with the given memory limit.
     pub(crate) fn new(memory_bytes_max: Option<u64>) -> Self {
-        let block_count = usize::try_from(Self::block_count(memory_bytes_max));
-        let block_count = block_count.expect("a sketch has at most a million blocks");
+        let block_count = Self::block_count(memory_bytes_max);
         // Allocate one extra block, so that the others can start at a cache line boundary.
         let words = vec![0; (block_count + 1) * WORDS_PER_BLOCK].into_boxed_slice();
         let start = words.as_ptr().align_offset(CACHE_LINE_BYTES);
@@ -101,31 +99,30 @@ impl Sketch {
         &mut self.words[self.start + index * WORDS_PER_BLOCK..][..WORDS_PER_BLOCK]
     }
 
-    fn block_count(memory_bytes_max: Option<u64>) -> u64 {
-        let Some(bytes) = memory_bytes_max else { return BLOCK_COUNT_UNBOUNDED };
-        let count = bytes / RECORD_BYTES_TYPICAL / KEYS_PER_BLOCK;
-        count.clamp(BLOCK_COUNT_MIN, BLOCK_COUNT_MAX).next_power_of_two()
+    fn block_count(memory_bytes_max: Option<u64>) -> usize {
+        let count = memory_bytes_max
+            .map_or(BLOCK_COUNT_UNBOUNDED, |bytes| bytes / RECORD_BYTES_TYPICAL / KEYS_PER_BLOCK);
+        count.clamp(BLOCK_COUNT_MIN, BLOCK_COUNT_MAX).next_power_of_two() as usize
     }
 
     /// Returns true if a sketch for this limit would have the same size.
     pub(crate) fn fits(&self, memory_bytes_max: Option<u64>) -> bool {
-        self.block_count as u64 == Self::block_count(memory_bytes_max)
+        self.block_count == Self::block_count(memory_bytes_max)
     }
 
-    /// Returns the memory used by the sketch, in bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         size_of_val(&*self.words) as u64
     }
 
     /// Returns the block of a token and its counters, one in each quarter of the block.
     #[inline]
-    #[expect(clippy::cast_possible_truncation, reason = "single bits of a hash are taken")]
     const fn counters(&self, token: Token) -> (usize, [Counter; ROW_COUNT]) {
         let hash = (token.0 ^ (token.0 >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let block = (hash >> 40) as usize & (self.block_count - 1);
         let mut counters = [Counter { word: 0, shift: 0 }; ROW_COUNT];
         let mut row = 0;
         while row < ROW_COUNT {
+            // Five hash bits per row: one selects the word, four the counter within it.
             let bits = (hash >> (15 + 5 * row)) as usize;
             counters[row] =
                 Counter { word: 2 * row + (bits & 1), shift: ((bits >> 1) & 15) as u32 * 4 };
@@ -168,9 +165,7 @@ impl Sketch {
         let (block, counters) = self.counters(token);
         let words = self.block(block);
         let counts = counters.map(|Counter { word, shift }| (words[word] >> shift) & COUNT_MAX);
-        #[expect(clippy::cast_possible_truncation, reason = "a count is at most 15")]
-        let smallest = counts.into_iter().fold(COUNT_MAX, u64::min) as u8;
-        smallest
+        counts.into_iter().fold(COUNT_MAX, u64::min) as u8
     }
 }
 
@@ -259,7 +254,7 @@ mod tests {
         assert!(before <= 512, "{before} pages are in memory");
         (0..5_000).for_each(|number| sketch.record(token(number)));
         let after = resident_pages(&sketch.words);
-        assert!(after > before, "pages are seen when they are used");
+        assert!(after > before, "recording accesses makes pages resident");
         assert!(sketch.block(0).as_ptr().addr().is_multiple_of(CACHE_LINE_BYTES));
     }
 }

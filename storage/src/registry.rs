@@ -4,9 +4,9 @@
 //! use gridkv_storage::{Backend, MemoryStorage, Registry, Retention};
 //!
 //! let mut registry = Registry::new();
-//! let own = Backend::new(Retention::Process, |options| Ok(Box::new(MemoryStorage::new(options))));
-//! registry.register("own", own);
-//! assert_eq!(registry.get("own").unwrap().retention(), Retention::Process);
+//! let custom = Backend::new(Retention::Process, |it| Ok(Box::new(MemoryStorage::new(it))));
+//! registry.register("custom", custom);
+//! assert_eq!(registry.get("custom").unwrap().retention(), Retention::Process);
 //! ```
 
 use std::fmt;
@@ -60,11 +60,7 @@ impl Backend {
         self.retention
     }
 
-    /// Opens a store.
-    ///
-    /// # Errors
-    ///
-    /// The backend's error.
+    /// Opens a store. May block on disk I/O for as long as recovery takes.
     pub fn open(&self, options: &Options) -> Result<Box<dyn Storage>, OpenError> {
         (self.open)(options)
     }

@@ -22,7 +22,7 @@ pub struct Client {
     input: Vec<u8>,
 }
 
-/// How a connection ended.
+/// The reason why a read returned no data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     /// The server closed the connection in an orderly way.
@@ -35,13 +35,9 @@ pub enum End {
 
 impl Client {
     /// Connects to a node.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the connection fails.
     #[must_use]
     pub fn connect(address: SocketAddr) -> Self {
-        Self::try_connect(address).expect("a node listens")
+        Self::try_connect(address).expect("the node is listening")
     }
 
     /// Tries to connect to a node.
@@ -58,14 +54,10 @@ impl Client {
     }
 
     /// Connects to a Unix domain socket.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the connection fails.
     #[must_use]
     pub fn at_path(path: &Path) -> Self {
-        let socket = UnixStream::connect(path).expect("a node listens");
-        socket.set_read_timeout(Some(DEADLINE)).expect("it is a socket");
+        let socket = UnixStream::connect(path).expect("the node is listening");
+        socket.set_read_timeout(Some(DEADLINE)).expect("the timeout is valid");
         // The client only uses stream operations that work on any kind of socket.
         Self { stream: TcpStream::from(OwnedFd::from(socket)), input: Vec::new() }
     }
@@ -77,23 +69,15 @@ impl Client {
     }
 
     /// Sends `bytes`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the connection is closed.
     pub fn send_raw(&mut self, bytes: &[u8]) {
-        self.stream.write_all(bytes).expect("the node reads");
+        self.stream.write_all(bytes).expect("the connection is open");
     }
 
     /// Returns a function that sends on this connection from another thread while this thread
     /// reads.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the socket cannot be duplicated.
     pub fn sender(&self) -> impl FnMut(&[u8]) + Send + use<> {
-        let mut stream = self.stream.try_clone().expect("a descriptor is left");
-        move |bytes| stream.write_all(bytes).expect("the node reads")
+        let mut stream = self.stream.try_clone().expect("the socket can be duplicated");
+        move |bytes| stream.write_all(bytes).expect("the connection is open")
     }
 
     /// Sends one request.
@@ -102,24 +86,18 @@ impl Client {
     }
 
     /// Shuts down the sending half of the connection.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the connection is closed.
     pub fn finish_sending(&mut self) {
-        self.stream.shutdown(Shutdown::Write).expect("the connection is there");
+        self.stream.shutdown(Shutdown::Write).expect("the connection is open");
     }
 
     /// Returns the bytes of the next reply.
-    ///
-    /// # Panics
-    ///
-    /// Panics if no reply arrives or the reply is malformed.
     #[must_use]
     pub fn reply_bytes(&mut self) -> Vec<u8> {
         match self.try_reply_bytes() {
             Ok(bytes) => bytes,
-            Err(end) => panic!("a reply, not {end:?} after {:?}", self.input.escape_ascii()),
+            Err(end) => {
+                panic!("expected a reply, got {end:?} after {:?}", self.input.escape_ascii())
+            }
         }
     }
 
@@ -128,28 +106,13 @@ impl Client {
     /// # Errors
     ///
     /// Returns how the connection ended if it ends before the reply is complete.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the reply is malformed.
     pub fn try_reply_bytes(&mut self) -> Result<Vec<u8>, End> {
-        let mut scanned_at = 0;
         loop {
-            // Avoid rescanning a large reply for every chunk received.
-            if self.input.len() >= scanned_at {
-                match scan_reply(&self.input) {
-                    Ok(Some(scanned)) => return Ok(self.take(scanned.len)),
-                    Ok(None) => scanned_at = self.input.len() + self.input.len() / 2,
-                    Err(error) => panic!("{error}: {:?}", self.input.escape_ascii()),
-                }
-            }
-            match self.receive() {
-                Ok(_) => scanned_at = scanned_at.min(self.input.len()),
-                Err(end) => match scan_reply(&self.input) {
-                    Ok(Some(scanned)) => return Ok(self.take(scanned.len)),
-                    _ => return Err(end),
-                },
-            }
+            match scan_reply(&self.input) {
+                Ok(Some(scanned)) => return Ok(self.take(scanned.len)),
+                Ok(None) => self.receive()?,
+                Err(error) => panic!("{error}: {:?}", self.input.escape_ascii()),
+            };
         }
     }
 
@@ -162,10 +125,6 @@ impl Client {
     }
 
     /// Returns the next reply.
-    ///
-    /// # Panics
-    ///
-    /// Panics if no reply arrives.
     #[must_use]
     pub fn reply(&mut self) -> Value {
         value(&self.reply_bytes())
@@ -206,10 +165,6 @@ impl Client {
     }
 
     /// Sets the keys `key:0`, `key:1` and so on to `value`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if a write is not acknowledged.
     pub fn fill(&mut self, count: usize) {
         let replies = self.ask_all((0..count).map(|key| format!("SET key:{key} value")));
         assert_eq!(replies, vec![ok(); count]);
@@ -247,14 +202,10 @@ impl Client {
     }
 
     /// Sends `line` and returns the text of its error reply.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the reply is not an error.
     pub fn ask_error(&mut self, line: &str) -> String {
         match self.ask(line) {
             Value::Error(text) => String::from_utf8_lossy(&text).into_owned(),
-            other => panic!("an error, not {other:?}"),
+            other => panic!("expected an error, got {other:?}"),
         }
     }
 
@@ -283,10 +234,6 @@ impl Client {
     /// # Errors
     ///
     /// Returns how the connection ended.
-    ///
-    /// # Panics
-    ///
-    /// Panics on any other socket error.
     pub fn receive(&mut self) -> Result<usize, End> {
         let mut buffer = [0; 64 << 10];
         match self.stream.read(&mut buffer) {
@@ -302,15 +249,11 @@ impl Client {
     }
 
     /// Returns `true` if nothing has arrived so far. Does not block.
-    ///
-    /// # Panics
-    ///
-    /// Panics on a socket error.
     #[must_use]
     pub fn has_no_input(&mut self) -> bool {
-        self.stream.set_nonblocking(true).expect("the connection is there");
+        self.stream.set_nonblocking(true).expect("the connection is open");
         let received = self.receive();
-        self.stream.set_nonblocking(false).expect("the connection is there");
+        self.stream.set_nonblocking(false).expect("the connection is open");
         received == Err(End::Silent) && self.input.is_empty()
     }
 
@@ -330,15 +273,11 @@ pub fn encode<T: AsRef<[u8]>>(arguments: &[T]) -> Vec<u8> {
 }
 
 /// Parses a complete reply.
-///
-/// # Panics
-///
-/// Panics if the reply is malformed.
 #[must_use]
 pub fn value(bytes: &[u8]) -> Value {
     let parsed = parse_reply(bytes);
     let Ok(Some((value, len))) = parsed else {
-        panic!("a reply, not {:?}: {parsed:?}", bytes.escape_ascii())
+        panic!("expected a reply, got {:?}: {parsed:?}", bytes.escape_ascii())
     };
     assert_eq!(len, bytes.len());
     value
@@ -368,7 +307,7 @@ pub fn text(value: &Value) -> String {
             String::from_utf8_lossy(text).into_owned()
         }
         Value::Null => String::new(),
-        other => panic!("a text, not {other:?}"),
+        other => panic!("expected a text, got {other:?}"),
     }
 }
 

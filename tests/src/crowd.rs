@@ -34,8 +34,7 @@ struct FloodConnection {
 }
 
 impl Crowd {
-    /// Starts a flood of `count` connections. `beginning` is a prefix of a valid request for that
-    /// port.
+    /// Starts a flood of `count` connections. `prefix` is the start of a valid request.
     #[must_use]
     pub fn gather(address: SocketAddr, count: usize, beginning: &[u8]) -> Self {
         let (is_over, connected_count) = (Arc::default(), Arc::default());
@@ -55,11 +54,8 @@ impl Crowd {
 impl Drop for Crowd {
     fn drop(&mut self) {
         self.is_over.store(true, Ordering::Release);
-        let ended = self.thread.take().map(JoinHandle::join);
-        assert!(
-            std::thread::panicking() || matches!(ended, Some(Ok(()))),
-            "the flood thread panicked"
-        );
+        let is_ok = self.thread.take().is_some_and(|it| it.join().is_ok());
+        assert!(is_ok || std::thread::panicking(), "the flood thread panicked");
     }
 }
 
@@ -79,7 +75,7 @@ fn flood(
         let mut reconnect_count = 0;
         let group = connections.iter_mut().enumerate().skip(first).take(GROUP_LEN);
         for (number, place) in group {
-            if place.as_mut().is_some_and(|it| it.act(number % 3, beginning)) {
+            if place.as_mut().is_some_and(|it| it.act(number, beginning)) {
                 continue;
             }
             *place = None;
@@ -101,10 +97,10 @@ impl FloodConnection {
         Some(Self { stream, sent_len: 0 })
     }
 
-    /// Performs the connection's next action, depending on `manner`. Returns `true` if it is still
-    /// connected.
-    fn act(&mut self, manner: usize, beginning: &[u8]) -> bool {
-        let end = match manner {
+    /// Sends nothing, the whole prefix or its next byte, depending on the connection's `index`.
+    /// Returns `true` if it is still connected.
+    fn act(&mut self, number: usize, beginning: &[u8]) -> bool {
+        let end = match number % 3 {
             0 => 0,
             1 => beginning.len(),
             _ => beginning.len().min(self.sent_len + 1),

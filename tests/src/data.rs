@@ -10,13 +10,9 @@ use gridkv::storage::file;
 use crate::node::{Shape, builder, with};
 
 /// Returns a builder for a node with the given shape, its data in `data`, and small segment files.
-///
-/// # Panics
-///
-/// Panics if the path is not valid UTF-8.
 #[must_use]
 pub fn on_disk(shape: Shape, data: &Path) -> Builder {
-    let builder = with(builder(shape), "data", data.to_str().expect("a path that is a text"));
+    let builder = with(builder(shape), "data", data.to_str().expect("the path is UTF-8"));
     with(with(builder, "segment", "1MiB"), "cache", "1MiB").storage("file")
 }
 
@@ -27,15 +23,11 @@ pub fn reopened(cores: usize, data: &Path) -> Builder {
 }
 
 /// Returns the WAL files in a data directory, sorted by name.
-///
-/// # Panics
-///
-/// Panics if the directory cannot be read.
 #[must_use]
 pub fn log_files(data: &Path) -> Vec<PathBuf> {
     let names = |path: &Path| {
-        let entries = std::fs::read_dir(path).expect("it is a directory");
-        entries.map(|entry| entry.expect("it can be read").path()).collect::<Vec<_>>()
+        let entries = std::fs::read_dir(path).expect("the directory is readable");
+        entries.map(|entry| entry.expect("the entry is readable").path()).collect::<Vec<_>>()
     };
     let is_shard = |path: &PathBuf| {
         path.file_name().is_some_and(|it| it.to_string_lossy().starts_with("shard-"))
@@ -47,14 +39,10 @@ pub fn log_files(data: &Path) -> Vec<PathBuf> {
 }
 
 /// Restores a snapshot into a new data directory. Returns the number of keys restored.
-///
-/// # Panics
-///
-/// Panics if the restore fails.
 pub fn restore(snapshot: &Path, data: &Path, shard_count: u16) -> u64 {
-    let (from, note) = Directory::open_snapshot(snapshot).expect("it is a snapshot");
+    let (from, note) = Directory::open_snapshot(snapshot).expect("the snapshot is valid");
     let new = DirectorySettings { shard_count, segment_bytes: 1 << 20, token_secret: [7; 16] };
-    let to = Directory::create(data, &new).expect("it is new");
+    let to = Directory::create(data, &new).expect("the directory can be created");
     let window = file::Window::of([&note]).expect("there is a snapshot");
     let restored = file::restore(&[from], window, &to, SyncMethod::Fdatasync);
     let restored = restored.expect("the snapshot can be read");

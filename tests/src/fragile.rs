@@ -1,5 +1,4 @@
-//! An in-memory backend with a deliberate bug: it panics on one specific value, which stops its
-//! core.
+//! An in-memory backend that panics on one specific value, which stops its core.
 
 use ambassador::Delegate;
 use gridkv::Builder;

@@ -21,6 +21,9 @@
 //!
 //! Tests do not sleep for a fixed time. They wait for a condition, and deadlines only bound how
 //! long a failure takes.
+//!
+//! A helper that returns no `Result` fails the test by panicking on an I/O error, an unexpected
+//! reply, or a wait longer than [`DEADLINE`].
 
 #![forbid(unsafe_code)]
 
@@ -48,10 +51,6 @@ use std::time::{Duration, Instant};
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
 /// Waits until `condition` holds.
-///
-/// # Panics
-///
-/// Panics if it does not hold within [`DEADLINE`].
 pub fn until(what: &str, condition: impl FnMut() -> bool) {
     assert!(holds_in_time(condition), "timed out waiting for: {what}");
 }
@@ -75,10 +74,6 @@ pub fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
 /// Runs a test that races against a node's timer and can therefore fail if the machine stalls. The
 /// test gets three attempts, so use this only if the bug that it looks for would fail every
 /// attempt.
-///
-/// # Panics
-///
-/// Panics if all attempts fail.
 pub fn despite_stalls(mut test: impl FnMut()) {
     if !(0..2).any(|_| catch_unwind(AssertUnwindSafe(&mut test)).is_ok()) {
         test();

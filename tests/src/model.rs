@@ -46,9 +46,7 @@ impl Model {
             b"INCR" => self.increment(key),
             b"MGET" => Value::Array(words[1..].iter().map(|key| self.get(key)).collect()),
             b"MSET" => {
-                for pair in words[1..].chunks(2) {
-                    self.values.insert(pair[0].clone(), pair[1].clone());
-                }
+                self.set_all(&words[1..]);
                 ok()
             }
             b"MSETNX" => self.set_all_if_absent(&words[1..]),
@@ -73,7 +71,7 @@ impl Model {
                 _ => Value::Integer(0),
             },
             b"DBSIZE" => integer(self.values.len()),
-            other => panic!("a request of the model, not {:?}", other.escape_ascii()),
+            other => panic!("unsupported command {:?}", other.escape_ascii()),
         }
     }
 
@@ -97,19 +95,21 @@ impl Model {
         }
     }
 
+    fn set_all(&mut self, pairs: &[Vec<u8>]) {
+        self.values.extend(pairs.chunks(2).map(|pair| (pair[0].clone(), pair[1].clone())));
+    }
+
     fn set_all_if_absent(&mut self, pairs: &[Vec<u8>]) -> Value {
         let is_free = pairs.chunks(2).all(|pair| !self.values.contains_key(&pair[0]));
         if is_free {
-            for pair in pairs.chunks(2) {
-                self.values.insert(pair[0].clone(), pair[1].clone());
-            }
+            self.set_all(pairs);
         }
         Value::Integer(i64::from(is_free))
     }
 }
 
 fn integer(count: usize) -> Value {
-    Value::Integer(i64::try_from(count).expect("small"))
+    Value::Integer(i64::try_from(count).expect("the count fits i64"))
 }
 
 /// Returns one of `key_count` keys at random.

@@ -20,13 +20,9 @@ pub const SHAPES: [Shape; 3] =
     [Shape { cores: 1, shards: 1 }, Shape { cores: 2, shards: 2 }, Shape { cores: 2, shards: 5 }];
 
 /// Returns a loopback address with a kernel-assigned port.
-///
-/// # Panics
-///
-/// Never panics.
 #[must_use]
 pub fn any_port() -> SocketAddr {
-    "127.0.0.1:0".parse().expect("an address")
+    ([127, 0, 0, 1], 0).into()
 }
 
 /// Returns a builder for a listening in-memory node with the given shape.
@@ -72,14 +68,10 @@ impl Node {
     }
 
     /// Starts a node from a builder.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the node cannot be started.
     #[must_use]
     pub fn open(builder: Builder) -> Self {
-        let engine = builder.open().expect("an engine opens");
-        let address = engine.listen_address().expect("it listens");
+        let engine = builder.open().expect("the engine opens");
+        let address = engine.listen_address().expect("the engine has a listener");
         Self { engine, address }
     }
 
@@ -116,11 +108,7 @@ impl Node {
 }
 
 /// Sets an option by name.
-///
-/// # Panics
-///
-/// Panics if the option does not exist or the value is invalid.
 #[must_use]
 pub fn with(builder: Builder, name: &str, value: &str) -> Builder {
-    builder.set(name, value).expect("an option and a value that it can have")
+    builder.set(name, value).expect("the option and its value are valid")
 }

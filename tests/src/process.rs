@@ -20,10 +20,6 @@ pub fn print_line(line: &str) {
 
 /// Returns a flag that is set on Ctrl-C or `SIGTERM`, for binaries that must remove namespaces or
 /// mounts before they exit.
-///
-/// # Panics
-///
-/// Panics if the signal handlers cannot be registered.
 #[must_use]
 pub fn interruption() -> Arc<AtomicBool> {
     let flag = Arc::default();
@@ -48,47 +44,33 @@ pub fn tool(words: &[&str]) -> Result<String, String> {
 }
 
 /// Returns the resident set size of a process, in bytes.
-///
-/// # Panics
-///
-/// Panics if the process does not exist.
 #[must_use]
-pub fn resident_bytes(process: u32) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).expect("a process");
-    let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("it has memory");
+pub fn resident_bytes(pid: u32) -> u64 {
+    let status =
+        std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process exists");
+    let line = status.lines().find(|line| line.starts_with("VmRSS:")).expect("VmRSS is listed");
     let kib = line.split_whitespace().nth(1).and_then(|text| text.parse::<u64>().ok());
-    kib.expect("a number of KiB") << 10
+    kib.expect("VmRSS is a number") << 10
 }
 
 /// Returns the number of open file descriptors of this process, excluding the one used to count
 /// them.
-///
-/// # Panics
-///
-/// Panics if `/proc` is not mounted.
 #[must_use]
 pub fn descriptor_count() -> usize {
     std::fs::read_dir("/proc/self/fd").expect("/proc is mounted").count() - 1
 }
 
 /// Returns the number of threads of this process.
-///
-/// # Panics
-///
-/// Panics if `/proc` is not mounted.
 #[must_use]
 pub fn thread_count() -> usize {
     std::fs::read_dir("/proc/self/task").expect("/proc is mounted").count()
 }
 
 /// Returns the CPU time that a process has used, in hundredths of a second.
-///
-/// # Panics
-///
-/// Panics if the process does not exist.
 #[must_use]
-pub fn cpu_ticks(process: u32) -> u64 {
-    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).expect("a process");
-    let fields = stat.rsplit_once(')').expect("a name in brackets").1;
+pub fn cpu_ticks(pid: u32) -> u64 {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("the process exists");
+    let fields = stat.rsplit_once(')').expect("the command name is parenthesized").1;
+    // `utime` and `stime`: see proc_pid_stat(5).
     fields.split_whitespace().skip(11).take(2).filter_map(|it| it.parse::<u64>().ok()).sum()
 }

@@ -19,17 +19,13 @@ const NAME: &str = "gridkv-tested";
 
 /// Returns the path of the binary under test: `TESTED_PROGRAM` if set, otherwise the binary built
 /// with this test. Outside of tests, builds the binary first.
-///
-/// # Panics
-///
-/// Panics if the build fails.
 pub fn path() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| {
         if let Some(path) = std::env::var_os("TESTED_PROGRAM") {
             return path.into();
         }
-        let own = std::env::current_exe().expect("a process has a program");
+        let own = std::env::current_exe().expect("the executable has a path");
         if let Some(deps) = own.parent().filter(|it| it.ends_with("deps")) {
             return deps.with_file_name(NAME);
         }
@@ -89,10 +85,6 @@ pub struct Ended {
 }
 
 /// Runs a command to completion.
-///
-/// # Panics
-///
-/// Panics if the command cannot be started.
 #[must_use]
 pub fn run(mut command: Command) -> Ended {
     let output = command.stdin(Stdio::null()).output().expect("the binary starts");
@@ -122,10 +114,6 @@ impl Program {
     }
 
     /// Like [`Program::start`], but with a command that may wrap the binary.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the node is not ready in time.
     #[must_use]
     pub fn spawn(command: Command, arguments: &[&str]) -> Self {
         let mut program = Self::launch(command, arguments);
@@ -134,20 +122,12 @@ impl Program {
     }
 
     /// Like [`Program::spawn`], but does not wait, so the addresses are not yet known.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the process cannot be started.
     #[must_use]
     pub fn launch(command: Command, arguments: &[&str]) -> Self {
         Self::launch_on(command, Ipv4Addr::LOCALHOST.into(), arguments)
     }
 
     /// Like [`Program::launch`], but listens on `host`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the process cannot be started.
     #[must_use]
     pub fn launch_on(mut command: Command, host: IpAddr, arguments: &[&str]) -> Self {
         clean(&mut command);
@@ -156,14 +136,10 @@ impl Program {
         command.args(["--log-format", "json"]).args(arguments);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("the binary starts");
-        let errors = child.stderr.take().expect("it was asked for");
+        let errors = child.stderr.take().expect("stderr is piped");
         let (sender, log) = channel();
         std::thread::spawn(move || {
-            for line in BufReader::new(errors).lines().map_while(Result::ok) {
-                if sender.send(line).is_err() {
-                    break;
-                }
-            }
+            BufReader::new(errors).lines().map_while(Result::ok).try_for_each(|it| sender.send(it))
         });
         let nowhere = SocketAddr::from(([0, 0, 0, 0], 0));
         Self { child, log, lines: Vec::new(), address: nowhere, admin: nowhere }
@@ -187,10 +163,6 @@ impl Program {
     }
 
     /// Waits for a log message and returns its JSON line.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the process exits or the deadline passes first.
     pub fn wait_for_line(&mut self, message: &str) -> Json {
         self.try_wait_for_line(message).unwrap_or_else(|error| panic!("{error}"))
     }
@@ -233,36 +205,23 @@ impl Program {
     }
 
     /// Sends a signal to the process.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the process no longer exists.
     pub fn signal(&self, signal: Signal) {
-        let id = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
-        kill_process(id.expect("a process has a number"), signal).expect("it is there");
+        kill_process(Pid::from_child(&self.child), signal).expect("the process exists");
     }
 
     /// Returns the exit status if the process has exited.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the status cannot be queried.
     pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().expect("it is our child")
+        self.child.try_wait().expect("the child can be waited for")
     }
 
     /// Waits for the process to exit.
-    ///
-    /// # Panics
-    ///
-    /// Panics on a timeout.
     pub fn wait(&mut self) -> ExitStatus {
         if !holds_in_time(|| self.ended().is_some()) {
             self.read_log();
             panic!("the process did not exit: {:#?}", self.lines);
         }
         self.lines.extend(self.log.iter());
-        self.ended().expect("it has ended")
+        self.ended().expect("the process has exited")
     }
 
     /// Sends `SIGTERM` and waits for the process to exit.
@@ -287,19 +246,15 @@ impl Drop for Program {
 }
 
 /// Fetches a page. Returns its HTTP status and body.
-///
-/// # Panics
-///
-/// Panics if the request fails.
 #[must_use]
 pub fn page(address: SocketAddr, path: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).expect("the admin port is open");
-    stream.set_read_timeout(Some(DEADLINE)).expect("a time");
+    stream.set_read_timeout(Some(DEADLINE)).expect("the timeout is valid");
     let request = format!("GET {path} HTTP/1.1\r\nHost: gridkv\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).expect("it reads");
+    stream.write_all(request.as_bytes()).expect("the request is sent");
     let mut text = String::new();
-    stream.read_to_string(&mut text).expect("it answers");
-    let (head, body) = text.split_once("\r\n\r\n").expect("a head and a body");
-    let status = head.split(' ').nth(1).and_then(|it| it.parse().ok()).expect("a status");
+    stream.read_to_string(&mut text).expect("the response is received");
+    let (head, body) = text.split_once("\r\n\r\n").expect("the response has a header");
+    let status = head.split(' ').nth(1).and_then(|it| it.parse().ok()).expect("a valid status");
     (status, body.to_owned())
 }

@@ -21,24 +21,16 @@ pub struct Redis {
 
 impl Redis {
     /// Starts a server. If Redis is not installed, prints a note and returns `None`.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the server does not reply.
     #[must_use]
     pub fn start() -> Option<Self> {
         Self::launch(&[])
     }
 
     /// Starts a server that loads an RDB file.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the server fails to load the file.
     #[must_use]
     pub fn load(file: &Path) -> Option<Self> {
         let name =
-            |it: Option<&OsStr>| it.and_then(OsStr::to_str).expect("a plain name").to_owned();
+            |it: Option<&OsStr>| it.and_then(OsStr::to_str).expect("a UTF-8 path").to_owned();
         let (directory, file) = (name(file.parent().map(Path::as_os_str)), name(file.file_name()));
         Self::launch(&["--dir", &directory, "--dbfilename", &file])
     }

@@ -105,7 +105,7 @@ fn expected(reply: &str) -> Expected {
         "+" | "!" => Mark::Own,
         "!~" | "+~" => Mark::OwnLike,
         "x" => Mark::Closed,
-        _ => panic!("a mark, not {mark}"),
+        _ => panic!("unknown marker {mark}"),
     };
     Expected { mark, text: text.to_owned() }
 }
@@ -137,7 +137,7 @@ pub fn words(line: &str) -> Vec<Vec<u8>> {
 fn unquote<'a>(quoted: &'a str, word: &mut Vec<u8>) -> &'a str {
     let mut characters = quoted.char_indices();
     while let Some((at, character)) = characters.next() {
-        let mut next = || characters.next().expect("an escape has an end").1;
+        let mut next = || characters.next().expect("the escape is complete").1;
         match character {
             '"' => return &quoted[at + 1..],
             '\\' => match next() {
@@ -153,7 +153,7 @@ fn unquote<'a>(quoted: &'a str, word: &mut Vec<u8>) -> &'a str {
             other => word.extend_from_slice(other.to_string().as_bytes()),
         }
     }
-    panic!("a quote is closed: {quoted}")
+    panic!("unterminated quote: {quoted}")
 }
 
 /// Expands repetitions, so that `a{b*3}c` becomes `abbbc`.

@@ -1,16 +1,6 @@
 //! A storage backend whose disk makes progress only when the test allows it. It is an in-memory
 //! store that can pretend that a value is on disk, and that completes reads and commits on request.
-//!
-//! # Effects of the control
-//!
-//! | call | effect |
-//! |---|---|
-//! | [`Control::put_on_disk`] | lookups report that the key's value is on disk |
-//! | [`Control::read`], [`Control::fail_read`] | a started read succeeds or fails |
-//! | [`Control::hold_commits`], [`Control::commit`] | the WAL stops or resumes becoming durable |
-//! | [`Control::fail_log`] | the WAL fails |
-//! | [`Control::fill_log`], [`Control::fill_log_of`], [`Control::free_capacity`] | the WAL is full in all shards, is full in one shard, or has space again |
-//! | [`Control::fill_disk`] | all writes except deletions are rejected |
+//! Tests drive it through a [`Control`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -25,7 +15,7 @@ use gridkv_cluster::Instant;
 use gridkv_cluster::anti_entropy::Stretch;
 
 /// State that all shards of a node share with the test.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct State {
     on_disk: BTreeSet<Vec<u8>>,
     /// The keys of started reads, in order.
@@ -58,14 +48,8 @@ impl State {
 }
 
 /// The test's handle to all stores of a node.
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Control(Arc<Mutex<State>>);
-
-impl std::fmt::Debug for Control {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Control")
-    }
-}
 
 impl Control {
     fn state(&self) -> MutexGuard<'_, State> {
@@ -245,13 +229,17 @@ impl Slow {
 
     /// Checks that there is space for a write, or for a deletion if `has_value` is `false`.
     fn reserve_capacity(&mut self, has_value: bool) -> Result<(), Error> {
-        let mut state = self.control.state();
         if self.has_failed {
             return Err(Error::LogFailed);
         }
-        if state.is_disk_full && has_value {
+        if has_value && self.control.state().is_disk_full {
             return Err(Error::DiskFull);
         }
+        self.check_wal_space()
+    }
+
+    fn check_wal_space(&mut self) -> Result<(), Error> {
+        let mut state = self.control.state();
         if state.is_full(self.range) {
             state.capacity_waiter_count += 1;
             drop(state);
@@ -328,7 +316,7 @@ impl Records for Slow {
 
     fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)], now: WallTime) {
         for (token, mutation) in mutations {
-            self.merge(*token, mutation, now).expect("it was admitted");
+            self.merge(*token, mutation, now).expect("the batch was admitted");
         }
     }
 
@@ -354,7 +342,7 @@ impl Records for Slow {
     }
 
     fn release(&mut self, ticket: Ticket) {
-        assert!(!self.waiting.contains_key(&ticket), "what waits is not released");
+        assert!(!self.waiting.contains_key(&ticket), "only a ready ticket is released");
         self.loaded.remove(&ticket);
         self.control.state().released_count += 1;
     }
@@ -363,7 +351,7 @@ impl Records for Slow {
 impl Log for Slow {
     fn turn(&mut self, now: Instant) {
         self.turned_at = now;
-        let state = self.control.0.lock().expect("the mutex is not poisoned");
+        let state = self.control.state();
         self.has_failed |= state.has_failed && self.durable < self.appended;
         let is_holding = state.is_holding || state.held_shard == Some(self.range.shard().0);
         if !is_holding && !self.has_failed {
@@ -514,7 +502,7 @@ impl Keyspace for Slow {
     fn random(&mut self, now: WallTime) -> Step<Option<Entry<'_>>> {
         let drawn = match self.memory.random(now) {
             Step::Done(entry) => entry.map(|entry| entry.key.to_vec()),
-            Step::Loading(_) => unreachable!("it is in memory"),
+            Step::Loading(_) => unreachable!("the memory store never waits"),
         };
         match self.load_missing(drawn.into_iter().collect()) {
             Some(ticket) => Step::Loading(ticket),
@@ -535,13 +523,7 @@ impl Keyspace for Slow {
     }
 
     fn clear(&mut self, version: Version) -> Result<(), Error> {
-        let mut state = self.control.state();
-        if state.is_full(self.range) {
-            state.capacity_waiter_count += 1;
-            drop(state);
-            return Err(Error::Busy(self.ticket(WaitReason::Capacity)));
-        }
-        drop(state);
+        self.check_wal_space()?;
         self.memory.clear(version)?;
         self.appended += 1;
         Ok(())

@@ -16,13 +16,12 @@ fn open_use_and_stop(round: usize) {
         client.send(&["SET", &format!("key:{number}"), &value]);
         assert_ne!(client.reply(), Value::Null);
     }
-    assert_eq!(store.stats().expect("it is open").key_count, 4);
+    assert_eq!(store.stats().expect("the engine is running").key_count, 4);
     // Some clients disconnect first. The node disconnects the others.
     drop(clients.split_off(2));
     node.stop();
 }
 
-/// Repeatedly opening and closing a node leaks no descriptors, threads or memory.
 #[test]
 fn reopening_leaks_no_descriptor_thread_or_memory() {
     // Warm up, which also creates everything that exists once per process.
@@ -33,5 +32,5 @@ fn reopening_leaks_no_descriptor_thread_or_memory() {
     until("the threads are gone", || thread_count() <= threads);
     until("the descriptors are closed", || descriptor_count() <= descriptors);
     let grown = resident_bytes(std::process::id()).saturating_sub(before);
-    assert!(grown < 8 << 20, "{grown} bytes more after 60 lives");
+    assert!(grown < 8 << 20, "RSS grew by {grown} bytes in 60 restarts");
 }

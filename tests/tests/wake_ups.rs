@@ -98,7 +98,6 @@ fn batching_core_leaves_no_request_waiting() {
     node.stop();
 }
 
-/// A core that spins before it sleeps loses no message.
 #[test]
 fn spinning_core_loses_no_message() {
     for idle in ["spin:50us", "poll"] {

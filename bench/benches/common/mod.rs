@@ -1,13 +1,14 @@
 //! Shared settings for the microbenchmarks. Measurements are short so that the whole set takes a
 //! minute or two.
 
-#![allow(dead_code, reason = "not every bench has keys")]
+#![allow(dead_code, reason = "each benchmark uses only some of the helpers")]
 
 use std::sync::LazyLock;
 use std::time::Duration;
 
 use criterion::Criterion;
-use gridkv_cluster::{Token, TokenKey};
+use gridkv::storage::{Eviction, Options, Registry, Storage, Tombstones};
+use gridkv_cluster::{ShardRange, Token, TokenKey};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -24,9 +25,22 @@ pub(crate) fn brief() -> Criterion {
 
 static TOKEN_KEY: LazyLock<TokenKey> = LazyLock::new(|| TokenKey::new([7; TokenKey::BYTES]));
 
-/// Returns the key that the benchmarks use to compute tokens.
-pub(crate) fn token_key() -> TokenKey {
-    TOKEN_KEY.clone()
+/// Returns options for a store that owns all tokens and has no disk or memory limit.
+pub(crate) fn options() -> Options {
+    Options {
+        token_key: TOKEN_KEY.clone(),
+        range: ShardRange::WHOLE,
+        disk: None,
+        memory_bytes_max: None,
+        eviction: Eviction::Refuse,
+        tombstones: Tombstones::Drop,
+        seed: 1,
+    }
+}
+
+pub(crate) fn open(backend: &str, options: &Options) -> Box<dyn Storage> {
+    let registry = Registry::default();
+    registry.get(backend).expect("the backend is built in").open(options).expect("the store opens")
 }
 
 pub(crate) fn token_of(key: &[u8]) -> Token {

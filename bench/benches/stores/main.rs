@@ -15,8 +15,9 @@
 //! ```text
 //! mkdir /sys/fs/cgroup/memory/small && echo 2G > /sys/fs/cgroup/memory/small/memory.limit_in_bytes
 //! echo $$ > /sys/fs/cgroup/memory/small/cgroup.procs
-//! stores="cargo bench -p gridkv-benches --bench stores -- --dir DIR --keep --stores lsm,fjall --keys 50000000 --key-size 16 \
-//!     --value-size 100 --reads 1 --threads 16 --cache-bytes 1073741824 --pairs 1"
+//! stores="cargo bench -p gridkv-benches --bench stores -- --dir DIR --keep --stores lsm,fjall \
+//!     --keys 50000000 --key-size 16 --value-size 100 --reads 1 --threads 16 \
+//!     --cache-bytes 1073741824 --pairs 1"
 //! $stores --load && $stores --distribution zipfian
 //! ```
 //!

@@ -40,9 +40,11 @@ struct StoreReport {
     name: &'static str,
     version: String,
     /// The durability guarantee of an acknowledged write.
+    #[serde(rename = "meaning")]
     meaning: &'static str,
-    /// A description of the read path.
+    #[serde(rename = "reading")]
     reading: &'static str,
+    #[serde(rename = "figures")]
     figures: Compared,
     /// Per-round ratios of the first store's results to this store's.
     first_ratios: Compared,
@@ -177,11 +179,7 @@ const fn reading(kind: Kind) -> &'static str {
     }
 }
 
-/// Prints the tables.
-///
-/// # Errors
-///
-/// Fails if standard output is closed.
+/// Prints the report as text to standard output.
 pub(crate) fn print(report: &Report) -> io::Result<()> {
     let mut out = io::stdout().lock();
     let Setting { command, date, machine, workload, load, .. } = &report.setting;
@@ -221,20 +219,20 @@ pub(crate) fn print(report: &Report) -> io::Result<()> {
     print_metrics(&mut out, report)?;
     print_ratios(&mut out, report)?;
     writeln!(out, "\ndurability of an acknowledged write")?;
-    for it in &report.stores {
-        writeln!(out, "  {:<8}{}", it.name, it.meaning)?;
+    for store in &report.stores {
+        writeln!(out, "  {:<8}{}", store.name, store.meaning)?;
     }
     writeln!(out, "read path")?;
-    for it in &report.stores {
-        writeln!(out, "  {:<8}{}", it.name, it.reading)?;
+    for store in &report.stores {
+        writeln!(out, "  {:<8}{}", store.name, store.reading)?;
     }
     Ok(())
 }
 
 /// Prints the CPUs that each store used in its first run.
 fn print_cpus(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
-    for it in &report.stores {
-        let Some(run) = it.runs.first() else { continue };
+    for store in &report.stores {
+        let Some(run) = store.runs.first() else { continue };
         let pinned = run.figures.generator.as_ref().map(|it| &it.pinned_cpus);
         let callers = match pinned {
             Some(cpus) if !cpus.is_empty() => format!("callers on CPU {cpus:?}"),
@@ -242,7 +240,7 @@ fn print_cpus(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
         };
         let cores = &run.figures.engine_cpus;
         let cores = if cores.is_empty() { String::new() } else { format!(", cores on {cores:?}") };
-        writeln!(out, "{:<10}{callers}{cores}", it.name)?;
+        writeln!(out, "{:<10}{callers}{cores}", store.name)?;
     }
     Ok(())
 }
@@ -250,17 +248,13 @@ fn print_cpus(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
 const COLUMNS: [&str; 6] = ["req/s", "p50 us", "p99 us", "p99.9 us", "CPU us/req", "disk MiB"];
 
 fn print_metrics(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
-    writeln!(
-        out,
-        "\n{:<9}{:<10}{}  CPUs awaited, errors, missing",
-        "median",
-        "version",
-        row(COLUMNS)
-    )?;
-    for it in &report.stores {
-        let awaited = it.runs.iter().filter_map(|it| it.figures.server.as_ref()?.cpus_awaited);
-        let awaited = Spread::of(awaited).map(|it| it.median);
-        let [rate, p50, p99, p99_9, cpu, disk] = it.figures.all().map(|it| it.map(|it| it.median));
+    let header = row(COLUMNS);
+    writeln!(out, "\n{:<9}{:<10}{header}  CPUs awaited, errors, missing", "median", "version")?;
+    for store in &report.stores {
+        let StoreReport { name, version, runs, .. } = store;
+        let awaited = runs.iter().filter_map(|run| run.figures.server.as_ref()?.cpus_awaited);
+        let awaited = number(Spread::of(awaited).map(|it| it.median), 2);
+        let [rate, p50, p99, p99_9, cpu, disk] = store.figures.all().map(|it| Some(it?.median));
         let disk = disk.map(|it| it / f64::from(1 << 20));
         let cells = [
             number(rate, 0),
@@ -270,18 +264,11 @@ fn print_metrics(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
             number(cpu, 2),
             number(disk, 1),
         ];
-        let sum = |count: fn(&Run) -> u64| it.runs.iter().map(count).sum::<u64>();
+        let sum = |count: fn(&Run) -> u64| runs.iter().map(count).sum::<u64>();
         let errors = sum(|it| it.figures.errors.error_replies);
         let missing = sum(|it| it.figures.missing_keys);
-        writeln!(
-            out,
-            "{:<9}{:<10}{}  {}, {errors}, {missing}",
-            it.name,
-            it.version,
-            row(cells),
-            number(awaited, 2)
-        )?;
-        let first = it.runs.iter().find_map(|it| it.figures.errors.first_error_reply.as_ref());
+        writeln!(out, "{name:<9}{version:<10}{}  {awaited}, {errors}, {missing}", row(cells))?;
+        let first = runs.iter().find_map(|run| run.figures.errors.first_error_reply.as_ref());
         if let Some(text) = first {
             writeln!(out, "         first error: {text}")?;
         }
@@ -293,11 +280,11 @@ fn print_ratios(out: &mut impl io::Write, report: &Report) -> io::Result<()> {
     let pairs = report.stores[0].runs.len();
     let first = format!("{} /", report.stores[0].name);
     writeln!(out, "\n{first:<19}{}  median of {pairs} rounds, and range", row(COLUMNS))?;
-    for it in report.stores.iter().skip(1) {
+    for store in report.stores.iter().skip(1) {
         let cell = |pick: fn(Spread) -> f64| {
-            row(it.first_ratios.all().map(|spread| number(spread.map(pick), 3)))
+            row(store.first_ratios.all().map(|spread| number(spread.map(pick), 3)))
         };
-        writeln!(out, "{:<19}{}", it.name, cell(|it| it.median))?;
+        writeln!(out, "{:<19}{}", store.name, cell(|it| it.median))?;
         writeln!(out, "{:<19}{}", "  min", cell(|it| it.min))?;
         writeln!(out, "{:<19}{}", "  max", cell(|it| it.max))?;
     }

@@ -22,7 +22,7 @@ fn options(directory: &Path, durability: Durability) -> StoreOptions {
 fn measure_options(line: &str) -> MeasureOptions {
     let arguments = ["gridkv-bench", "run", "embedded"].into_iter();
     let cli = Cli::try_parse_from(arguments.chain(line.split_ascii_whitespace())).unwrap();
-    let Command::Run(options) = cli.command else { panic!("the line says run") };
+    let Command::Run(options) = cli.command else { panic!("expected the run command") };
     options.measure
 }
 
@@ -39,21 +39,21 @@ fn run(session: &mut dyn Session, ops: &[Op<'_>]) -> (Vec<bool>, String) {
 
 fn check_operations(session: &mut dyn Session) {
     let (a, b, c) = (&b"a"[..], &b"b"[..], &b"c"[..]);
-    let expect = |(found, seen): (Vec<bool>, String), all: &[bool], values: &str| {
-        assert_eq!((found.as_slice(), seen.as_str()), (all, values));
+    let mut check = |ops: &[Op<'_>], found: &[bool], values: &str| {
+        assert_eq!(run(session, ops), (found.to_vec(), values.to_owned()), "{ops:?}");
     };
-    expect(run(session, &[Op::Get(a)]), &[false], "");
-    expect(run(session, &[Op::Scan(a, 5)]), &[false], "");
-    expect(run(session, &[Op::Set(a, b"1")]), &[true], "");
-    expect(run(session, &[Op::Get(a)]), &[true], "1 ");
-    expect(run(session, &[Op::ReadModifyWrite(a, b"2")]), &[true], "1 ");
-    expect(run(session, &[Op::ReadModifyWrite(c, b"3")]), &[false], "");
-    expect(run(session, &[Op::Set(b, b"4"), Op::Exists(a), Op::Delete(c)]), &[true; 3], "");
-    expect(run(session, &[Op::Get(a), Op::Get(b), Op::Get(c)]), &[true, true, false], "2 4 ");
-    expect(run(session, &[Op::Delete(c)]), &[false], "");
-    expect(run(session, &[Op::Set(c, b"5")]), &[true], "");
-    expect(run(session, &[Op::Scan(a, 2)]), &[true], "2 4 ");
-    expect(run(session, &[Op::Scan(b, 9)]), &[true], "4 5 ");
+    check(&[Op::Get(a)], &[false], "");
+    check(&[Op::Scan(a, 5)], &[false], "");
+    check(&[Op::Set(a, b"1")], &[true], "");
+    check(&[Op::Get(a)], &[true], "1 ");
+    check(&[Op::ReadModifyWrite(a, b"2")], &[true], "1 ");
+    check(&[Op::ReadModifyWrite(c, b"3")], &[false], "");
+    check(&[Op::Set(b, b"4"), Op::Exists(a), Op::Delete(c)], &[true; 3], "");
+    check(&[Op::Get(a), Op::Get(b), Op::Get(c)], &[true, true, false], "2 4 ");
+    check(&[Op::Delete(c)], &[false], "");
+    check(&[Op::Set(c, b"5")], &[true], "");
+    check(&[Op::Scan(a, 2)], &[true], "2 4 ");
+    check(&[Op::Scan(b, 9)], &[true], "4 5 ");
 }
 
 #[test]

@@ -38,7 +38,7 @@ const ROUND_COUNT: usize = 3;
 const DURATION: Duration = Duration::from_secs(1);
 const RUN_DURATION_MAX: Duration = Duration::from_secs(60);
 /// Prefix that distinguishes a child's result lines from anything that the store prints.
-const MARK: &str = "figures: ";
+const RESULT_PREFIX: &str = "result: ";
 
 #[derive(Clone, Copy)]
 enum Call {
@@ -51,8 +51,8 @@ fn main() -> Result<()> {
         [dir] => compare(Path::new(dir)),
         [dir, name] => {
             let runtime = tokio::runtime::Runtime::new()?;
-            let run_store = async { tokio::time::timeout(RUN_DURATION_MAX, run_store(name, dir)).await? };
-            let result = runtime.block_on(run_store).inspect_err(|it| eprintln!("{name}: {it:#}"));
+            let run = async { tokio::time::timeout(RUN_DURATION_MAX, run_store(name, dir)).await? };
+            let result = runtime.block_on(run).inspect_err(|it| eprintln!("{name}: {it:#}"));
             // Exit without waiting for the nodes to stop.
             std::process::exit(result.is_err().into())
         }
@@ -65,12 +65,12 @@ fn compare(dir: &Path) -> Result<()> {
     std::fs::create_dir_all(dir)?;
     let mut rows: Vec<(String, Vec<Vec<f64>>)> = Vec::new();
     for name in NAMES.repeat(ROUND_COUNT) {
-        let place = tempfile::tempdir_in(dir)?;
+        let run_dir = tempfile::tempdir_in(dir)?;
         let mut child = Command::new(std::env::current_exe()?);
-        let output = child.arg(place.path()).arg(name).stderr(Stdio::inherit()).output()?;
+        let output = child.arg(run_dir.path()).arg(name).stderr(Stdio::inherit()).output()?;
         ensure!(output.status.success(), "the run of {name} failed: {}", output.status);
         for line in String::from_utf8(output.stdout)?.lines() {
-            let Some(line) = line.strip_prefix(MARK) else { continue };
+            let Some(line) = line.strip_prefix(RESULT_PREFIX) else { continue };
             let (label, values) = line.rsplit_once(" | ").context("a result line has no values")?;
             let values = values.split(' ').map(str::parse).collect::<Result<_, _>>()?;
             match rows.iter_mut().find(|(known, _)| known == label) {
@@ -101,8 +101,8 @@ fn median(mut values: Vec<f64>) -> f64 {
 /// Opens a store, loads all keys, and prints a line for each measurement.
 async fn run_store(name: &str, dir: &str) -> Result<()> {
     let store = Store::open(name, Path::new(dir)).await.context("opening")?;
-    let firsts = (0..store.key_count()).step_by(KEYS_PER_LOADER as usize);
-    let loads: JoinSet<_> = firsts.map(|it| store.clone().load(it..it + KEYS_PER_LOADER)).collect();
+    let starts = (0..store.key_count()).step_by(KEYS_PER_LOADER as usize);
+    let loads: JoinSet<_> = starts.map(|it| store.clone().load(it..it + KEYS_PER_LOADER)).collect();
     loads.join_all().await.into_iter().collect::<Result<()>>().context("loading")?;
 
     let mut operations = Vec::new();
@@ -115,7 +115,7 @@ async fn run_store(name: &str, dir: &str) -> Result<()> {
     for (operation, call, store) in operations {
         for task_count in TASK_COUNTS {
             let values = measure(&store, call, task_count).await?.map(|it| it.to_string());
-            println!("{MARK}{name} | {operation} | {task_count} | {}", values.join(" "));
+            println!("{RESULT_PREFIX}{name} | {operation} | {task_count} | {}", values.join(" "));
         }
     }
     Ok(())
@@ -132,9 +132,9 @@ async fn measure(store: &Store, call: Call, task_count: usize) -> Result<[f64; 5
 
     let (mut latencies_ns, mut errors) = (Histogram::<u64>::new(3)?, Vec::new());
     for result in results {
-        let (own_latencies_ns, own_errors) = result?;
-        latencies_ns.add(own_latencies_ns)?;
-        errors.extend(own_errors);
+        let (task_latencies_ns, task_errors) = result?;
+        latencies_ns.add(task_latencies_ns)?;
+        errors.extend(task_errors);
     }
     if let Some(first) = errors.first() {
         eprintln!("{} errors, first: {first:#}", errors.len());
@@ -150,15 +150,15 @@ async fn measure(store: &Store, call: Call, task_count: usize) -> Result<[f64; 5
     ])
 }
 
-/// Runs a closed loop until `end`. Returns the latencies in nanoseconds and the errors.
+/// Runs a closed loop until `deadline`. Returns the latencies in nanoseconds and the errors.
 async fn call_until(
     store: Store,
     call: Call,
-    end: Instant,
+    deadline: Instant,
 ) -> Result<(Histogram<u64>, Vec<anyhow::Error>)> {
     let (mut latencies_ns, mut errors) = (Histogram::new(3)?, Vec::new());
     while let start = Instant::now()
-        && start < end
+        && start < deadline
     {
         let number = fastrand::u32(..store.key_count());
         let result = match call {

@@ -14,7 +14,8 @@ const RECOVERY_FRACTION: f64 = 0.9;
 /// The effect of one fault, up to the next fault or the end of the run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Effect {
-    /// The fault.
+    /// The fault, as in `kill node 2`.
+    #[serde(rename = "what")]
     pub what: String,
     /// The time of the fault.
     pub at_seconds: f64,
@@ -23,9 +24,11 @@ pub struct Effect {
     /// The lowest throughput of any timeline point after the fault.
     pub rate_lowest: Option<f64>,
     /// Total duration of the timeline points without any reply.
+    #[serde(rename = "seconds_without_answers")]
     pub seconds_without_answers: f64,
     /// Time from the fault to the first of two consecutive points with at least 90% of the baseline
     /// throughput. `None` if throughput did not recover.
+    #[serde(rename = "seconds_until_back")]
     pub seconds_until_back: Option<f64>,
     /// Number of requests that were rejected or abandoned.
     pub errors: u64,
@@ -52,7 +55,7 @@ fn effect(event: &InjectedFault, end: f64, points: &[TimelinePoint]) -> Effect {
         points.iter().filter(|it| end_of(it) > at && it.start_seconds < end).collect();
     let is_recovered =
         |it: &TimelinePoint| rate_before.is_some_and(|rate| it.rate >= rate * RECOVERY_FRACTION);
-    let lowest = after.iter().map(|it| it.rate).min_by(f64::total_cmp);
+    let outage = after.iter().filter(|it| it.rate <= 0.0);
     // Recovery follows the first drop. A fault that causes no drop has a recovery time of zero.
     let first_low = after.iter().position(|it| !is_recovered(it));
     let seconds_until_back = match first_low {
@@ -66,12 +69,9 @@ fn effect(event: &InjectedFault, end: f64, points: &[TimelinePoint]) -> Effect {
         what: event.what.clone(),
         at_seconds: at,
         rate_before,
-        rate_lowest: lowest,
+        rate_lowest: after.iter().map(|it| it.rate).min_by(f64::total_cmp),
         // Fold from 0.0, because `sum` of an empty iterator is -0.0.
-        seconds_without_answers: after
-            .iter()
-            .filter(|it| it.rate <= 0.0)
-            .fold(0.0, |sum, it| sum + it.seconds),
+        seconds_without_answers: outage.fold(0.0, |sum, it| sum + it.seconds),
         seconds_until_back,
         errors: after.iter().map(|it| it.errors).sum(),
         latency_max_us: after.iter().filter_map(|it| it.max_us).max_by(f64::total_cmp),

@@ -74,30 +74,25 @@ impl FromStr for Fault {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let parts: Vec<&str> = text.split(':').collect();
-        let (head, length) = match parts[..] {
-            [at, what, node] => ((at, what, node), None),
-            [at, what, node, length] => ((at, what, node), Some(length)),
+        let [at, name, node, ref rest @ ..] = parts[..] else { return Err(EXPECTED.to_owned()) };
+        let duration = |text| humantime::parse_duration(text).map_err(|_| EXPECTED);
+        let at = duration(at)?;
+        let entry = Action::NAMED.into_iter().find(|(known, _)| *known == name);
+        let (_, action) = entry.ok_or_else(|| format!("unknown fault {name:?}: {EXPECTED}"))?;
+        let node: usize = node.parse().map_err(|_| EXPECTED)?;
+        let event = |at, action| Event { at, node, action };
+        let events = match (action, rest) {
+            (Action::Upgrade, []) => vec![
+                event(at, Action::Drain),
+                event(at + UPGRADE_STEP, Action::Stop),
+                event(at + UPGRADE_STEP * 2, action),
+            ],
+            (Action::Pause, &[length]) => {
+                vec![event(at, action), event(at + duration(length)?, Action::Resume)]
+            }
+            (_, []) => vec![event(at, action)],
             _ => return Err(EXPECTED.to_owned()),
         };
-        let time = |text| humantime::parse_duration(text).map_err(|_| EXPECTED.to_owned());
-        let at = time(head.0)?;
-        let named = Action::NAMED.iter().find(|it| it.0 == head.1);
-        let action = named.ok_or_else(|| format!("unknown fault {:?}: {EXPECTED}", head.1))?.1;
-        let node = head.2.parse().map_err(|_| EXPECTED.to_owned())?;
-        let mut events = vec![Event { at, node, action }];
-        match (action, length) {
-            (Action::Upgrade, None) => {
-                let steps = [Action::Drain, Action::Stop, Action::Upgrade].into_iter().zip(0..);
-                events = steps
-                    .map(|(action, number)| Event { at: at + UPGRADE_STEP * number, node, action })
-                    .collect();
-            }
-            (_, None) => {}
-            (Action::Pause, Some(length)) => {
-                events.push(Event { at: at + time(length)?, node, action: Action::Resume });
-            }
-            _ => return Err(EXPECTED.to_owned()),
-        }
         Ok(Self { events })
     }
 }
@@ -129,39 +124,29 @@ impl Faults {
         events.sort_by_key(|it| it.at);
         let mut states = vec![State::Running; node_count];
         for event in &events {
-            let state = event.node.checked_sub(1).and_then(|index| states.get_mut(index));
-            let Some(state) = state else {
+            let (node, at) = (event.node, event.at.as_secs_f64());
+            let Some(state) = node.checked_sub(1).and_then(|index| states.get_mut(index)) else {
                 return Err(format!(
-                    "--fault: node numbers range from 1 to {node_count}, got {}",
-                    event.node
+                    "--fault: node numbers range from 1 to {node_count}, got {node}"
                 ));
             };
             if event.at >= duration {
                 return Err(format!(
-                    "--fault: {event} at {} s is not within the {} s of the measurement",
-                    event.at.as_secs_f64(),
+                    "--fault: {event} at {at} s is not within the {} s of the measurement",
                     duration.as_secs_f64()
                 ));
             }
+            let invalid =
+                |name: &str| format!("--fault: cannot {event} at {at} s, when it is {name}");
             *state = match (event.action, *state) {
                 (Action::Kill | Action::Stop, State::Running | State::Paused) => State::Stopped,
-                (Action::Restart | Action::Upgrade, State::Running | State::Stopped) => {
-                    State::Running
-                }
-                (Action::Drain, State::Running) => State::Running,
                 (Action::Pause, State::Running) => State::Paused,
-                (Action::Resume, State::Paused) => State::Running,
-                (_, state) => {
-                    return Err(format!(
-                        "--fault: cannot {event} at {} s, when it is {}",
-                        event.at.as_secs_f64(),
-                        match state {
-                            State::Running => "running",
-                            State::Paused => "paused",
-                            State::Stopped => "stopped",
-                        }
-                    ));
-                }
+                (Action::Restart | Action::Upgrade, State::Running | State::Stopped)
+                | (Action::Drain, State::Running)
+                | (Action::Resume, State::Paused) => State::Running,
+                (_, State::Running) => return Err(invalid("running")),
+                (_, State::Paused) => return Err(invalid("paused")),
+                (_, State::Stopped) => return Err(invalid("stopped")),
             };
         }
         events.reverse();
@@ -205,7 +190,6 @@ mod tests {
         assert_eq!(due(9), None);
     }
 
-    /// An upgrade drains the node before stopping it.
     #[test]
     fn upgrade_drains_the_node_first() {
         let mut faults = faults("2s:upgrade:1").unwrap();

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use crate::drivers::Readiness;
 
-/// Polling interval.
 const INTERVAL: Duration = Duration::from_millis(50);
 /// A node that takes longer than this to respond counts as not ready.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);

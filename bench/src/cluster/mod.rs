@@ -3,7 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`faults`] | the fault schedule |
-//! | [`nodes`] | the node processes |
+//! | `nodes` | the node processes |
 //! | `health_check` | readiness polling, as a load balancer does it |
 //! | [`effects`] | the effect of each fault on throughput and latency |
 //!
@@ -13,7 +13,7 @@
 pub mod effects;
 pub mod faults;
 mod health_check;
-pub mod nodes;
+pub(crate) mod nodes;
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -25,7 +25,7 @@ use crate::drivers::{Failure, Measurement, Preparation, RemoteTarget, Target};
 use crate::options::{ClusterOptions, MeasureOptions, TargetName};
 use crate::workload::Workload;
 use effects::Effect;
-use faults::{Event, Faults};
+use faults::Faults;
 use health_check::HealthChecker;
 use nodes::Nodes;
 
@@ -39,36 +39,27 @@ pub struct InjectedFault {
     /// Time since the start of the measurement.
     pub at_seconds: f64,
     /// The action, as in `kill node 2`.
+    #[serde(rename = "what")]
     pub what: String,
 }
 
-/// The result of a run.
 #[derive(Debug)]
-pub struct Outcome {
-    /// The addresses of the nodes.
-    pub target: TargetName,
-    /// The result of loading the keys.
-    pub preparation: Preparation,
-    /// The measurement.
-    pub measurement: Measurement,
-    /// The injected faults.
-    pub events: Vec<InjectedFault>,
-    /// The effects of the faults on the load.
-    pub effects: Vec<Effect>,
+pub(crate) struct Outcome {
+    pub(crate) target: TargetName,
+    pub(crate) preparation: Preparation,
+    pub(crate) measurement: Measurement,
+    pub(crate) events: Vec<InjectedFault>,
+    pub(crate) effects: Vec<Effect>,
 }
 
-/// An error that prevents a result.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// The nodes could not be started or did not become ready.
+pub(crate) enum Error {
     #[error(transparent)]
     Nodes(#[from] nodes::Error),
-    /// The load could not be applied to the nodes.
     #[error(transparent)]
     Target(#[from] Failure),
 }
 
-/// The state of fault injection.
 struct Chaos {
     nodes: Nodes,
     faults: Faults,
@@ -80,26 +71,18 @@ struct Chaos {
 impl Chaos {
     fn inject_due(&mut self, elapsed: Duration) {
         while let Some(event) = self.faults.next_due(elapsed) {
-            self.done
-                .push(InjectedFault { at_seconds: elapsed.as_secs_f64(), what: event.to_string() });
-            if let Err(error) = self.perform(event) {
+            let at_seconds = elapsed.as_secs_f64();
+            self.done.push(InjectedFault { at_seconds, what: event.to_string() });
+            if let Err(error) = self.nodes.perform(event.node, event.action) {
                 self.failure.get_or_insert(error);
             }
         }
     }
-
-    fn perform(&mut self, event: Event) -> Result<(), nodes::Error> {
-        self.nodes.perform(event.node, event.action)
-    }
 }
 
-/// Starts the nodes, applies the load while injecting the faults, and stops the nodes.
-///
-/// # Errors
-///
-/// Fails if the nodes do not become ready or the load cannot be applied. All nodes are stopped in
-/// either case.
-pub fn run(options: &ClusterOptions, workload: &Workload) -> Result<Outcome, Error> {
+/// Starts the nodes and applies the load while injecting the faults. The nodes are stopped on
+/// return, even after an error.
+pub(crate) fn run(options: &ClusterOptions, workload: &Workload) -> Result<Outcome, Error> {
     let nodes = Nodes::start(options)?;
     let url = nodes.url(options.consistency.as_deref());
     let measure = with_fault_tolerance(&options.measure);

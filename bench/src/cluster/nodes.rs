@@ -15,15 +15,14 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use super::faults::Action;
-use crate::interrupt;
 use crate::options::ClusterOptions;
 use crate::server::{self, Process};
+use crate::{interrupt, text};
 
 const CLIENT_PORT: u16 = 7379;
 const CLUSTER_PORT: u16 = 7380;
 const ADMIN_PORT: u16 = 7381;
 
-/// Interval between readiness checks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Number of subnets of 127.0.0.0/8 to try.
@@ -31,42 +30,19 @@ const NETWORKS: u8 = 200;
 
 /// An error in starting or controlling the nodes. No node is left running.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
-    /// A process failed to start or has exited.
+pub(crate) enum Error {
     #[error(transparent)]
     Server(#[from] server::Error),
-    /// The fault schedule is invalid.
     #[error("{0}")]
-    Faults(
-        /// The reason.
-        String,
-    ),
-    /// The `gridkv` binary was not found.
+    Faults(String),
     #[error("cannot find the gridkv binary at {}: specify its path with --gridkv", .0.display())]
-    NoProgram(
-        /// The path where it was expected.
-        PathBuf,
-    ),
-    /// Ports or directories for the nodes could not be prepared.
+    NoProgram(PathBuf),
     #[error("cannot prepare nodes: {0}")]
-    Prepare(
-        /// The I/O error.
-        io::Error,
-    ),
-    /// Draining a node failed.
+    Prepare(io::Error),
     #[error("cannot drain a node: {0}")]
-    Drain(
-        /// The reason.
-        String,
-    ),
-    /// The nodes are running but did not form a ready cluster.
-    #[error("the cluster was not ready within {} s: {last}", .after.as_secs_f64())]
-    NotServing {
-        /// The timeout that expired.
-        after: Duration,
-        /// The last status of a node that was not ready.
-        last: String,
-    },
+    Drain(String),
+    #[error("the cluster was not ready within {} s: {status}", .timeout.as_secs_f64())]
+    NotReady { timeout: Duration, status: String },
 }
 
 struct Node {
@@ -78,9 +54,8 @@ struct Node {
 }
 
 /// All nodes of the cluster. Dropping this value stops them and removes their directory.
-pub struct Nodes {
+pub(crate) struct Nodes {
     program: PathBuf,
-    /// The binary that a node runs after an upgrade.
     next_program: PathBuf,
     nodes: Vec<Node>,
     cpus: BTreeSet<usize>,
@@ -90,16 +65,9 @@ pub struct Nodes {
 
 impl Nodes {
     /// Starts all nodes and waits until each is serving and sees all the others.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a node cannot be started or the cluster is not ready within the timeout.
-    pub fn start(options: &ClusterOptions) -> Result<Self, Error> {
+    pub(crate) fn start(options: &ClusterOptions) -> Result<Self, Error> {
         let program = program(options.gridkv.as_deref())?;
-        let parent = options.server.dir.clone().unwrap_or_else(std::env::temp_dir);
-        let directory = tempfile::Builder::new()
-            .prefix("gridkv-bench-cluster-")
-            .tempdir_in(&parent)
+        let directory = TempDir::with_prefix_in("gridkv-bench-cluster-", options.server.base_dir())
             .map_err(Error::Prepare)?;
         let network = free_network(options.nodes.into()).map_err(Error::Prepare)?;
         let nodes = (1..=usize::from(options.nodes))
@@ -109,7 +77,7 @@ impl Nodes {
             next_program: options.upgrade_to.clone().unwrap_or_else(|| program.clone()),
             program,
             nodes,
-            cpus: options.server.server_cpus.as_ref().map(|it| it.0.clone()).unwrap_or_default(),
+            cpus: options.server.cpus(),
             start_timeout: options.server.server_start_timeout,
             _directory: directory,
         };
@@ -121,8 +89,7 @@ impl Nodes {
     }
 
     /// Returns a target URL that lists all nodes.
-    #[must_use]
-    pub fn url(&self, consistency: Option<&str>) -> String {
+    pub(super) fn url(&self, consistency: Option<&str>) -> String {
         let servers: Vec<String> =
             self.nodes.iter().map(|it| format!("{}:{CLIENT_PORT}", it.address)).collect();
         let level = consistency.map(|it| format!("?consistency={it}")).unwrap_or_default();
@@ -134,12 +101,8 @@ impl Nodes {
         self.nodes.iter().map(|it| (it.address, ADMIN_PORT).into()).collect()
     }
 
-    /// Performs `action` on node `number` (1-based).
-    ///
-    /// # Errors
-    ///
-    /// Fails if the node cannot be restarted or drained.
-    pub fn perform(&mut self, number: usize, action: Action) -> Result<(), Error> {
+    /// Applies `action` to node `number` (1-based).
+    pub(super) fn perform(&mut self, number: usize, action: Action) -> Result<(), Error> {
         let index = number - 1;
         let node = &mut self.nodes[index];
         match (action, &mut node.process) {
@@ -151,7 +114,9 @@ impl Nodes {
             (Action::Stop, Some(process)) => process.request_stop(),
             (Action::Pause, Some(process)) => process.send(Signal::STOP),
             (Action::Resume, Some(process)) => process.send(Signal::CONT),
-            (Action::Drain, Some(_)) => drain(&self.program, node.address).map_err(Error::Drain)?,
+            (Action::Drain, Some(_)) => {
+                node.run_admin(&self.program, &["drain", "--wait", "0s"]).map_err(Error::Drain)?;
+            }
             (Action::Upgrade, _) => {
                 node.argv[0] = self.next_program.display().to_string();
                 self.start_node(index)?;
@@ -163,7 +128,7 @@ impl Nodes {
     }
 
     /// Stops all nodes. Signals every node before waiting for any of them.
-    pub fn stop(&mut self) {
+    pub(super) fn stop(&mut self) {
         for process in self.nodes.iter_mut().filter_map(|it| it.process.as_mut()) {
             process.send(Signal::CONT);
             process.request_stop();
@@ -183,20 +148,17 @@ impl Nodes {
         let deadline = Instant::now() + self.start_timeout;
         loop {
             for process in self.nodes.iter_mut().filter_map(|it| it.process.as_mut()) {
-                if let Some(status) = process.status() {
-                    let (command, output) = (process.command().to_owned(), process.output_tail());
-                    return Err(server::Error::Exited { command, status, output }.into());
-                }
+                process.check_running()?;
             }
             let count = self.nodes.len();
             let unready =
                 self.nodes.iter().find_map(|it| check_ready(&self.program, it, count).err());
-            let Some(last) = unready else { return Ok(()) };
+            let Some(status) = unready else { return Ok(()) };
             if interrupt::is_set() {
                 return Err(server::Error::Interrupted.into());
             }
             if Instant::now() >= deadline {
-                return Err(Error::NotServing { after: self.start_timeout, last });
+                return Err(Error::NotReady { timeout: self.start_timeout, status });
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -230,36 +192,30 @@ impl Node {
         if number > 1 {
             option("--join", format!("{}:{CLUSTER_PORT}", address_of(network, 1)));
         }
-        argv.extend(options.node.iter().flat_map(|it| it.0.iter().cloned()));
+        argv.extend(options.node_arguments());
         let output = directory.join(format!("node-{number}.log"));
         Self { address, argv, output, process: None }
     }
-}
-
-/// Starts draining a node without waiting for its clients to disconnect.
-fn drain(program: &Path, address: Ipv4Addr) -> Result<(), String> {
-    let admin = format!("{address}:{ADMIN_PORT}");
-    let arguments = ["drain", "--wait", "0s", "--admin", &admin];
-    let output = Command::new(program).args(arguments).output().map_err(|it| it.to_string())?;
-    if output.status.success() {
-        return Ok(());
+    /// Runs a `gridkv` subcommand against this node's admin port and returns its standard output.
+    fn run_admin(&self, program: &Path, arguments: &[&str]) -> Result<Vec<u8>, String> {
+        let admin = format!("{}:{ADMIN_PORT}", self.address);
+        let output = Command::new(program)
+            .args(arguments)
+            .args(["--admin", &admin])
+            .output()
+            .map_err(text)?;
+        if !output.status.success() {
+            return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
+        }
+        Ok(output.stdout)
     }
-    Err(String::from_utf8_lossy(&output.stderr).trim().to_owned())
 }
 
 /// Checks that a node is serving, sees `count` live members and has no slot migration in progress.
 /// Otherwise returns a description of its state.
 fn check_ready(program: &Path, node: &Node, count: usize) -> Result<(), String> {
-    let admin = format!("{}:{ADMIN_PORT}", node.address);
-    let output = Command::new(program)
-        .args(["status", "--json", "--admin", &admin])
-        .output()
-        .map_err(|error| error.to_string())?;
-    if !output.status.success() {
-        return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
-    }
-    let status: serde_json::Value =
-        serde_json::from_slice(&output.stdout).map_err(|error| error.to_string())?;
+    let json = node.run_admin(program, &["status", "--json"])?;
+    let status: serde_json::Value = serde_json::from_slice(&json).map_err(text)?;
     let members = status["members"].as_array().map(Vec::as_slice).unwrap_or_default();
     let alive = members.iter().filter(|it| it["state"] == "alive").count();
     let standing = status["standing"].as_str().unwrap_or("unknown");
@@ -274,6 +230,7 @@ fn check_ready(program: &Path, node: &Node, count: usize) -> Result<(), String> 
     ))
 }
 
+/// Returns `given`, or else the `gridkv` binary in the directory of this executable.
 pub(crate) fn program(given: Option<&Path>) -> Result<PathBuf, Error> {
     if let Some(program) = given {
         return Ok(program.to_owned());

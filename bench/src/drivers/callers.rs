@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Failure, GeneratorCost, Measurement, ServerCost, pin, thread_cpu_time};
+use super::{Failure, GeneratorCost, Measurement, ServerCost, ThreadTime, pin, thread_cpu_time};
 use crate::options::MeasureOptions;
 use crate::pace::{Schedule, ThreadShare};
-use crate::proc::{CpuTime, ServerProcess, thread_cpu_wait};
+use crate::proc::{CpuUsage, ServerProcess, thread_cpu_wait};
 use crate::progress::{Goal, Progress};
 use crate::record::{Recorder, RequestOutcome, Sample};
 use crate::timeline::{Timeline, TimelineWriter};
@@ -39,45 +39,39 @@ pub trait Calls: Send {
     fn make(&mut self, requests: &mut [OwnedRequest]) -> Vec<Result<RequestOutcome, String>>;
 }
 
-/// Applies the configured load to a store, with one thread per element of `calls`.
+/// Applies the configured load to a store, with one thread per client.
 ///
 /// # Errors
 ///
 /// Fails if the threads cannot be pinned to `cpus`.
 pub fn call(
-    calls: Vec<Box<dyn Calls>>,
+    clients: Vec<Box<dyn Calls>>,
     workload: &Workload,
     options: &MeasureOptions,
     cpus: &BTreeSet<usize>,
 ) -> Result<Measurement, Failure> {
-    let thread_count = calls.len();
+    let thread_count = clients.len();
     let start = Instant::now();
     let measure_at = start + options.warmup;
     let timeline = Timeline::new(measure_at);
     crate::live::watch(&timeline);
-    let callers = calls
-        .into_iter()
-        .enumerate()
-        .map(|(thread, calls)| {
-            let part = ThreadShare { thread, thread_count };
-            Caller::new(calls, workload, options, part, start, timeline.writer())
-        })
-        .collect();
-    let duration = options.requests.is_none().then_some(options.duration);
+    let callers = clients.into_iter().enumerate().map(|(thread, client)| {
+        let share = ThreadShare { thread, thread_count };
+        Caller::new(client, workload, options, share, start, timeline.writer())
+    });
+    let duration = options.time_limit();
     let goal = options.requests.map_or(Goal::Duration(options.duration), Goal::Requests);
     let mut progress = Progress::new(goal);
-    let (outcomes, cost) =
-        run(callers, cpus, measure_at, duration, &mut || progress.tick(&timeline))?;
+    let (outcomes, usage) =
+        run(callers.collect(), cpus, measure_at, duration, &mut || progress.tick(&timeline))?;
     drop(progress);
     let mut recorder = Recorder::default();
     let mut finished_at = measure_at;
-    let (mut busy, mut starved, mut wall) = (0.0, 0.0, f64::MIN_POSITIVE);
+    let mut time = ThreadTime::default();
     for outcome in outcomes {
         recorder.add(&outcome.recorder);
         finished_at = finished_at.max(outcome.finished_at);
-        busy += outcome.cpu.as_secs_f64();
-        starved += outcome.cpu_wait.as_secs_f64();
-        wall += outcome.wall.as_secs_f64();
+        time.merge(outcome.time);
     }
     let window =
         duration.filter(|_| !crate::interrupt::is_set()).unwrap_or(finished_at - measure_at);
@@ -87,18 +81,18 @@ pub fn call(
         timeline: timeline.points(window),
         window,
         partial: crate::interrupt::reason(),
-        server: cost.map(|(cpu, cpu_wait)| ServerCost {
+        server: usage.map(|usage| ServerCost {
             process_ids: vec![std::process::id()],
             pinned_cpus: BTreeSet::new(),
             includes_callers: true,
-            cpu,
-            cpu_wait,
+            cpu: usage.time,
+            cpu_wait: usage.wait,
         }),
         generator: Some(GeneratorCost {
             threads: thread_count,
             cpus: cpus.clone(),
-            busy_share: busy / wall,
-            starved_share: starved / wall,
+            busy_share: time.busy_share(),
+            starved_share: time.starved_share(),
         }),
         engine_cpus: Vec::new(),
         latency_stride: 1,
@@ -112,17 +106,15 @@ fn run(
     measure_at: Instant,
     duration: Option<Duration>,
     watch: &mut dyn FnMut(),
-) -> Result<(Vec<Outcome>, Option<ProcessCost>), Failure> {
+) -> Result<(Vec<Outcome>, Option<CpuUsage>), Failure> {
     let process = ServerProcess::this();
-    let observe = || Some((process.cpu_time()?, process.cpu_wait()?));
     thread::scope(|scope| {
         let threads: Vec<_> = callers
             .into_iter()
             .map(|caller| scope.spawn(move || pin(cpus).map(|()| caller.run())))
             .collect();
         let mut wait_until = |until: Option<Instant>| {
-            let is_over = |now| until.is_some_and(|until| now >= until);
-            while !is_over(Instant::now())
+            while until.is_none_or(|it| Instant::now() < it)
                 && !threads.iter().all(thread::ScopedJoinHandle::is_finished)
             {
                 thread::sleep(WATCH_INTERVAL);
@@ -130,19 +122,14 @@ fn run(
             }
         };
         wait_until(Some(measure_at));
-        let before = observe();
+        let before = process.cpu_usage();
         wait_until(duration.map(|it| measure_at + it));
-        let cost = observe()
-            .zip(before)
-            .map(|(after, before)| (after.0.since(before.0), after.1.saturating_sub(before.1)));
+        let usage = process.cpu_usage().zip(before).map(|(after, before)| after.since(before));
         let outcomes: Result<Vec<Outcome>, Failure> =
             threads.into_iter().map(|it| it.join().expect("a caller does not panic")).collect();
-        outcomes.map(|it| (it, cost))
+        outcomes.map(|it| (it, usage))
     })
 }
-
-/// CPU time and run queue wait time.
-type ProcessCost = (CpuTime, Duration);
 
 /// A thread that calls a store.
 struct Caller {
@@ -161,9 +148,7 @@ struct Caller {
 struct Outcome {
     recorder: Recorder,
     finished_at: Instant,
-    cpu: Duration,
-    cpu_wait: Duration,
-    wall: Duration,
+    time: ThreadTime,
 }
 
 impl Caller {
@@ -171,28 +156,22 @@ impl Caller {
         calls: Box<dyn Calls>,
         workload: &Workload,
         options: &MeasureOptions,
-        ThreadShare { thread, thread_count }: ThreadShare,
+        share: ThreadShare,
         start: Instant,
         writer: TimelineWriter,
     ) -> Self {
-        let (stream, count) = (thread as u64, thread_count as u64);
+        let (index, count) = (share.thread as u64, share.thread_count as u64);
         let measure_at = start + options.warmup;
-        let end_at = options.requests.is_none().then(|| measure_at + options.duration);
-        let part = Part { index: stream, count, in_flight_max: options.pipeline as u64 };
+        let end_at = options.time_limit().map(|it| measure_at + it);
+        let part = Part { index, count, in_flight_max: options.pipeline as u64 };
         Self {
             calls,
             requests: workload.requests(part),
-            schedule: options.pace().schedule(
-                start,
-                ThreadShare { thread, thread_count },
-                workload.schedule_seed(),
-            ),
+            schedule: options.pace().schedule(start, share, workload.schedule_seed()),
             pipeline: options.pipeline,
             measure_at,
             end_at,
-            left: options
-                .requests
-                .map_or(u64::MAX, |it| it / count + u64::from(stream < it % count)),
+            left: options.requests.map_or(u64::MAX, |total| share.portion(total)),
             recorder: Recorder::within(writer, measure_at, end_at),
             batch: Vec::with_capacity(options.pipeline),
         }
@@ -216,11 +195,8 @@ impl Caller {
                 };
                 match answer {
                     _ if request.started_at < self.measure_at => {
-                        self.recorder.record_completions(
-                            sample,
-                            answer.unwrap_or(RequestOutcome::Refused),
-                            1,
-                        );
+                        let outcome = answer.unwrap_or(RequestOutcome::Refused);
+                        self.recorder.record_completions(sample, outcome, 1);
                     }
                     Ok(answer) => self.recorder.record_sample(request.operation, sample, answer),
                     Err(error) => self.recorder.record_error(request.operation, sample, &error),
@@ -229,20 +205,19 @@ impl Caller {
         }
         self.count_unsent(now);
         self.recorder.flush();
-        Outcome {
-            recorder: self.recorder,
-            finished_at: now,
+        let time = ThreadTime {
             cpu: thread_cpu_time().saturating_sub(cpu),
             cpu_wait: thread_cpu_wait().saturating_sub(cpu_wait),
             wall: now - start,
-        }
+        };
+        Outcome { recorder: self.recorder, finished_at: now, time }
     }
 
     /// Generates the requests of the next call. Returns the call's start time, or `None` at the end
     /// of the run.
     fn draw(&mut self, mut now: Instant) -> Option<Instant> {
-        let is_over = |at: Instant| self.end_at.is_some_and(|end| at >= end);
-        let is_over = |at| is_over(at) || crate::interrupt::is_set();
+        let is_over =
+            |at: Instant| self.end_at.is_some_and(|end| at >= end) || crate::interrupt::is_set();
         let count = usize::try_from(self.left).unwrap_or(usize::MAX).min(self.pipeline);
         let Some(schedule) = &mut self.schedule else {
             for _ in 0..count {

@@ -12,6 +12,7 @@ use super::{Failure, Measurement, Preparation, Target};
 use crate::options::{CallStyle, MeasureOptions};
 use crate::proc::online_cpus;
 use crate::record::RequestOutcome;
+use crate::text;
 use crate::workload::{Operation, Workload};
 
 /// The `embedded` target.
@@ -32,15 +33,9 @@ impl Target for EmbeddedTarget {
         let (workload, style) = (&self.slot.workload, self.slot.options.engine.calls);
         let refused = workload.mix.parts().iter().find(|it| !is_supported(it.0, style));
         if let Some((operation, _)) = refused {
-            let what = if style == CallStyle::Batch {
-                "the batch API has"
-            } else {
-                "the embedded API has"
-            };
-            return Err(Failure::Unsupported {
-                target: "embedded".to_owned(),
-                why: format!("{what} no {}", workload.name_of(*operation)),
-            });
+            let api = if style == CallStyle::Batch { "batch" } else { "embedded" };
+            let reason = format!("the {api} API has no {}", workload.name_of(*operation));
+            return Err(Failure::Unsupported { target: "embedded".to_owned(), reason });
         }
         self.slot.prepare()
     }
@@ -53,12 +48,11 @@ impl Target for EmbeddedTarget {
             Some(list) => list.0.clone(),
             None => &online_cpus() - &engine_cpus,
         };
-        let calls = |_| -> Box<dyn Calls> {
-            let (style, handle) = (options.engine.calls, engine.handle.clone());
-            Box::new(EngineCalls { style, handle })
+        let new_client = |_| -> Box<dyn Calls> {
+            Box::new(EngineCalls { style: options.engine.calls, handle: engine.handle.clone() })
         };
-        let calls = (0..options.threads).map(calls).collect();
-        let mut measurement = call(calls, &workload, &options, &cpus)?;
+        let clients = (0..options.threads).map(new_client).collect();
+        let mut measurement = call(clients, &workload, &options, &cpus)?;
         measurement.engine_cpus = engine.cpus().to_vec();
         if let Some(server) = &mut measurement.server {
             server.pinned_cpus = engine_cpus;
@@ -96,12 +90,11 @@ impl Calls for EngineCalls {
         match self.style {
             CallStyle::Blocking => requests
                 .iter_mut()
-                .map(|it| block_on(execute(&self.handle, it)).map_err(|error| error.to_string()))
+                .map(|it| block_on(execute(&self.handle, it)).map_err(text))
                 .collect(),
             CallStyle::Async => {
-                let answers = join_all(requests.iter_mut().map(|it| execute(&self.handle, it)));
-                let answers = block_on(answers).into_iter();
-                answers.map(|it| it.map_err(|error| error.to_string())).collect()
+                let futures = requests.iter_mut().map(|it| execute(&self.handle, it));
+                block_on(join_all(futures)).into_iter().map(|it| it.map_err(text)).collect()
             }
             CallStyle::Batch => self.batch(requests),
         }
@@ -117,7 +110,7 @@ impl EngineCalls {
             // The result of a scan is its first error, or else the result of its first row.
             let mut first = Ok(RequestOutcome::Done);
             for (index, result) in results.by_ref().take(length).enumerate() {
-                let result = result.map(outcome_of).map_err(|error| error.to_string());
+                let result = result.map(outcome_of).map_err(text);
                 if index == 0 || (result.is_err() && first.is_ok()) {
                     first = result;
                 }
@@ -139,11 +132,8 @@ fn add(batch: Batch, request: &mut OwnedRequest) -> Batch {
             None => batch.set(key, value),
             Some(time) => batch.set_with(key, value, expiring(time)),
         },
-        Operation::Get
-        | Operation::ReadModifyWrite
-        | Operation::Exists
-        | Operation::Append
-        | Operation::Command(_) => batch.get(key),
+        Operation::Get => batch.get(key),
+        other => unreachable!("{other:?} was rejected when the target was prepared"),
     }
 }
 

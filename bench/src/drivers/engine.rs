@@ -4,6 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use gridkv::{Engine, Error, Handle, Shard};
+use tempfile::TempDir;
 
 use super::{Failure, LoadMemory, Loading, Preparation};
 use crate::options::{EngineOptions, MeasureOptions};
@@ -46,11 +47,8 @@ impl EngineSlot {
     pub(super) fn prepare(&mut self) -> Result<Preparation, Failure> {
         self.rest();
         let engine = OpenEngine::open(&self.options.engine, &self.workload)?;
-        let loading = if self.options.load {
-            Some(engine.load(&self.workload, &self.options, !self.was_open)?)
-        } else {
-            None
-        };
+        let load = || engine.load(&self.workload, &self.options, !self.was_open);
+        let loading = self.options.load.then(load).transpose()?;
         self.was_open = true;
         self.open = Some(engine);
         Ok(Preparation { loading, ..Preparation::default() })
@@ -61,7 +59,7 @@ impl EngineSlot {
         if self.open.is_none() {
             self.prepare()?;
         }
-        Ok(self.open.as_ref().expect("prepared above"))
+        Ok(self.open.as_ref().expect("`prepare` opens an engine"))
     }
 
     pub(super) fn rest(&mut self) {
@@ -78,7 +76,7 @@ pub(super) struct OpenEngine {
     /// One key per shard, used to route closures to that shard.
     shard_keys: Vec<Vec<u8>>,
     /// The directory for `{dir}`. It is removed after the engine has stopped.
-    _directory: Option<tempfile::TempDir>,
+    _directory: Option<TempDir>,
 }
 
 impl OpenEngine {
@@ -92,8 +90,7 @@ impl OpenEngine {
         builder = builder.storage("memory");
         let needs_directory = options.settings.iter().any(|it| it.value.contains("{dir}"));
         let parent = options.directory.clone().unwrap_or_else(std::env::temp_dir);
-        let directory = needs_directory
-            .then(|| tempfile::Builder::new().prefix("gridkv-bench-").tempdir_in(parent));
+        let directory = needs_directory.then(|| TempDir::with_prefix_in("gridkv-bench-", parent));
         let directory = directory.transpose().map_err(|error| failed(&error))?;
         let path = directory.as_ref().map(|it| it.path().display().to_string()).unwrap_or_default();
         for option in &options.settings {
@@ -112,12 +109,8 @@ impl OpenEngine {
                 break;
             }
         }
-        Ok(Self {
-            engine,
-            handle,
-            shard_keys: shard_keys.into_iter().flatten().collect(),
-            _directory: directory,
-        })
+        let shard_keys = shard_keys.into_iter().flatten().collect();
+        Ok(Self { engine, handle, shard_keys, _directory: directory })
     }
 
     pub(super) fn shard_count(&self) -> usize {
@@ -196,7 +189,7 @@ impl OpenEngine {
                 target: "engine".to_owned(),
                 refused: errors.error_replies,
                 keys: workload.key_count,
-                first: errors.first_error_reply.unwrap_or_default(),
+                first_error: errors.first_error_reply.unwrap_or_default(),
             });
         }
         Ok(Loading {
@@ -219,7 +212,8 @@ struct LoadingShard {
     written: Written,
 }
 
-/// The results of a shard's writes.
+/// Writes keys to a shard and records the results.
+#[derive(Default)]
 struct Written {
     latencies: Option<Latencies>,
     errors: Errors,
@@ -232,11 +226,7 @@ impl LoadingShard {
         Self {
             requests: workload.loading(0..workload.key_count),
             left: workload.key_count,
-            written: Written {
-                latencies: is_timed.then(Latencies::new),
-                errors: Errors::default(),
-                deferred: None,
-            },
+            written: Written { latencies: is_timed.then(Latencies::new), ..Written::default() },
         }
     }
 
@@ -281,13 +271,9 @@ impl Written {
 }
 
 /// Formats an error and its chain of causes on one line.
-pub(super) fn with_causes(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
+fn with_causes(error: &dyn std::error::Error) -> String {
+    match error.source() {
+        Some(cause) => format!("{error}: {}", with_causes(cause)),
+        None => error.to_string(),
     }
-    text
 }

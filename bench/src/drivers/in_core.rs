@@ -12,13 +12,19 @@ use std::time::{Duration, Instant};
 use gridkv::{Error, Expiry, Handle, SetOptions, Shard};
 
 use super::engine::{EngineSlot, SLICE, SliceResult};
-use super::{Failure, GeneratorCost, Measurement, Preparation, Target, thread_cpu_time};
+use super::{
+    Failure, GeneratorCost, Measurement, Preparation, Target, ThreadTime, thread_cpu_time,
+};
 use crate::options::MeasureOptions;
+use crate::pace::ThreadShare;
 use crate::proc::thread_cpu_wait;
 use crate::progress::{Goal, Progress};
 use crate::record::{Group, Recorder, Sample};
 use crate::timeline::Timeline;
 use crate::workload::{Operation, Part, Workload, stream_rng};
+
+/// Pregenerated requests per key, within the following limits.
+const REQUESTS_PER_KEY: u64 = 4;
 
 /// Maximum number of pregenerated requests per shard. Small key counts use fewer.
 const PREPARED_MAX: u64 = 1 << 21;
@@ -57,8 +63,8 @@ impl Target for InCoreTarget {
         let workload = &self.slot.workload;
         let refused = workload.mix.parts().iter().find(|it| !is_supported(it.0));
         if let Some((operation, _)) = refused {
-            let why = format!("the shard API has no {}", workload.name_of(*operation));
-            return Err(Failure::Unsupported { target: "in-core".to_owned(), why });
+            let reason = format!("the shard API has no {}", workload.name_of(*operation));
+            return Err(Failure::Unsupported { target: "in-core".to_owned(), reason });
         }
         self.slot.prepare()
     }
@@ -66,48 +72,39 @@ impl Target for InCoreTarget {
     fn measure(&mut self) -> Result<Measurement, Failure> {
         let (workload, options) = (self.slot.workload.clone(), self.slot.options.clone());
         let engine = self.slot.engine()?;
-        let shard_count = engine.shard_count() as u64;
-        let mut states: Vec<ShardLoad> = (0..shard_count)
-            .map(|shard| {
-                let count = options
-                    .requests
-                    .map(|it| it / shard_count + u64::from(shard < it % shard_count));
-                ShardLoad {
-                    prepared: Prepared::draw(&workload, &engine.handle, shard),
-                    batch: options.engine.batch,
-                    measure_at: Instant::now(),
-                    duration: options.duration,
-                    left: count,
-                    measured: None,
-                    cpu: Duration::ZERO,
-                    cpu_wait: Duration::ZERO,
-                    recorder: Recorder::default(),
-                }
-            })
+        let thread_count = engine.shard_count();
+        // Generate the requests before the warm-up starts, because that can take seconds.
+        let rings: Vec<Prepared> = (0..thread_count as u64)
+            .map(|shard| Prepared::draw(&workload, &engine.handle, shard))
             .collect();
         let measure_at = Instant::now() + options.warmup;
         let timeline = Timeline::new(measure_at);
-        for state in &mut states {
-            state.measure_at = measure_at;
-            state.recorder = Recorder::with_timeline(timeline.writer());
-        }
+        let states = rings.into_iter().enumerate().map(|(thread, prepared)| ShardLoad {
+            prepared,
+            batch: options.engine.batch,
+            measure_at,
+            duration: options.duration,
+            left: options.requests.map(|total| ThreadShare { thread, thread_count }.portion(total)),
+            measured: None,
+            time: ThreadTime::default(),
+            recorder: Recorder::with_timeline(timeline.writer()),
+        });
         let goal = options.requests.map_or(Goal::Duration(options.duration), Goal::Requests);
         crate::live::watch(&timeline);
         let mut progress = Progress::new(goal);
         let watch = &mut || progress.tick(&timeline);
-        let mut states = engine.on_each_shard(states, ShardLoad::work, watch)?;
+        let mut states = engine.on_each_shard(states.collect(), ShardLoad::work, watch)?;
         drop(progress);
         states.iter_mut().for_each(|it| it.recorder.flush());
         let mut recorder = Recorder::default();
-        let (mut busy, mut starved, mut wall) = (0.0, 0.0, f64::MIN_POSITIVE);
+        let mut time = ThreadTime::default();
         let mut window: Option<(Instant, Instant)> = None;
         for state in &states {
             recorder.add(&state.recorder);
             if let Some((from, to)) = state.measured {
-                busy += state.cpu.as_secs_f64();
-                starved += state.cpu_wait.as_secs_f64();
-                wall += (to - from).as_secs_f64();
-                window = window.map_or(Some((from, to)), |it| Some((it.0.min(from), it.1.max(to))));
+                time.merge(ThreadTime { wall: to - from, ..state.time });
+                let (start, end) = window.unwrap_or((from, to));
+                window = Some((start.min(from), end.max(to)));
             }
         }
         let window = window.map_or(Duration::ZERO, |(from, to)| to - from);
@@ -121,8 +118,8 @@ impl Target for InCoreTarget {
             generator: Some(GeneratorCost {
                 threads: engine.cpus().len(),
                 cpus: engine.cpus().iter().copied().collect(),
-                busy_share: busy / wall,
-                starved_share: starved / wall,
+                busy_share: time.busy_share(),
+                starved_share: time.starved_share(),
             }),
             engine_cpus: engine.cpus().to_vec(),
             latency_stride: SAMPLE_STRIDE.next_multiple_of(options.engine.batch) as u64,
@@ -136,16 +133,7 @@ impl Target for InCoreTarget {
 
 /// Returns true if the shard API supports `operation` on the shard's own keys.
 fn is_supported(operation: Operation) -> bool {
-    match operation {
-        Operation::Get
-        | Operation::Set
-        | Operation::Insert
-        | Operation::ReadModifyWrite
-        | Operation::Delete
-        | Operation::Exists
-        | Operation::Increment => true,
-        Operation::Scan | Operation::Append | Operation::Command(_) => false,
-    }
+    !matches!(operation, Operation::Scan | Operation::Append | Operation::Command(_))
 }
 
 /// The pregenerated requests of one shard, in execution order.
@@ -169,12 +157,12 @@ struct PreparedRequest {
 
 impl Prepared {
     fn draw(workload: &Workload, handle: &Handle, shard: u64) -> Self {
-        let count = (workload.key_count * 4 / u64::from(handle.shard_count()))
-            .clamp(PREPARED_MIN, PREPARED_MAX);
+        let shard_count = u64::from(handle.shard_count());
+        let count =
+            (workload.key_count * REQUESTS_PER_KEY / shard_count).clamp(PREPARED_MIN, PREPARED_MAX);
         let mut rng = stream_rng(workload.seed, VALUE_STREAM + shard);
         let mut pool = vec![0; VALUE_POOL_BYTES + workload.value_sizes.max()];
         rng.fill(&mut pool);
-        let shard_count = u64::from(handle.shard_count());
         let mut drawn =
             workload.requests(Part { index: shard, count: shard_count, in_flight_max: 0 });
         let mut prepared = Self { keys: vec![], requests: vec![], pool, next: 0 };
@@ -230,10 +218,8 @@ struct ShardLoad {
     left: Option<u64>,
     /// Start and end of the measurement, once it has started.
     measured: Option<(Instant, Instant)>,
-    /// CPU time of the core in measured slices.
-    cpu: Duration,
-    /// Run queue wait time of the core in measured slices.
-    cpu_wait: Duration,
+    /// CPU usage of the core in measured slices.
+    time: ThreadTime,
     recorder: Recorder,
 }
 
@@ -269,11 +255,8 @@ impl Tally {
             Operation::Delete => shard.delete(key).map(|it| self.missing += u64::from(!it)),
             Operation::Exists => shard.exists(key).map(|it| self.missing += u64::from(!it)),
             Operation::Increment => shard.increment(key, 1).map(|_| ()),
-            Operation::Set
-            | Operation::Insert
-            | Operation::Scan
-            | Operation::Append
-            | Operation::Command(_) => write(shard, request, key, value),
+            Operation::Set | Operation::Insert => write(shard, request, key, value),
+            _ => unreachable!("rejected when the target was prepared"),
         };
         if let Err(error) = result {
             self.record_error(error);
@@ -308,8 +291,8 @@ impl ShardLoad {
         let (cpu, cpu_wait) = (thread_cpu_time(), thread_cpu_wait());
         let slice_result = self.slice(shard);
         if self.measured.is_some() {
-            self.cpu += thread_cpu_time().saturating_sub(cpu);
-            self.cpu_wait += thread_cpu_wait().saturating_sub(cpu_wait);
+            self.time.cpu += thread_cpu_time().saturating_sub(cpu);
+            self.time.cpu_wait += thread_cpu_wait().saturating_sub(cpu_wait);
         }
         slice_result
     }
@@ -329,7 +312,7 @@ impl ShardLoad {
         };
         loop {
             let now = self.group(shard, is_measured);
-            if let (true, Some((from, to))) = (is_measured, &mut self.measured) {
+            if is_measured && let Some((from, to)) = &mut self.measured {
                 *to = now;
                 let is_done = match self.left {
                     Some(left) => left == 0,
@@ -349,7 +332,7 @@ impl ShardLoad {
     /// or batch.
     fn group(&mut self, shard: &mut Shard, is_measured: bool) -> Instant {
         let mut count = SAMPLE_STRIDE.next_multiple_of(self.batch);
-        if let (true, Some(left)) = (is_measured, &mut self.left) {
+        if is_measured && let Some(left) = &mut self.left {
             count = count.min(usize::try_from(*left).unwrap_or(usize::MAX));
             *left -= count as u64;
         }
@@ -361,10 +344,12 @@ impl ShardLoad {
         let mut next = self.prepared.next;
         let mut left = count;
         while left > 0 {
-            let batch = left.min(if left > timed { (left - timed).min(self.batch) } else { timed });
-            if left <= timed {
+            let batch = if left > timed {
+                (left - timed).min(self.batch)
+            } else {
                 start = Instant::now();
-            }
+                left
+            };
             left -= batch;
             for _ in 0..batch {
                 let request = Prepared::take(&self.prepared.requests, &mut next);
@@ -412,7 +397,6 @@ mod tests {
         InCoreTarget::new(options.workload.workload().unwrap(), options)
     }
 
-    /// Every request runs on the shard that owns its key.
     #[test]
     fn requests_run_on_the_owning_shard() {
         for line in ["-n 10007", "-n 10007 --batch 16", "-n 20011 --engine shards=3 --reads 1"] {

@@ -10,12 +10,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use rustix::thread::{CpuSet, sched_setaffinity};
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 
 use crate::options::{MeasureOptions, TargetName};
-use crate::proc::CpuTime;
+use crate::proc::{CpuTime, pin_thread};
 use crate::record::{Errors, LatencySummary, Recorder};
 use crate::timeline::TimelinePoint;
 use crate::workload::Workload;
@@ -55,116 +54,43 @@ pub fn open(
     workload: &Workload,
     options: &MeasureOptions,
 ) -> Result<Box<dyn Target>, Failure> {
-    match name {
-        TargetName::Remote(url) => {
-            Ok(Box::new(RemoteTarget::open(url, workload.clone(), options.clone())?))
-        }
-        TargetName::InCore => Ok(Box::new(InCoreTarget::new(workload.clone(), options.clone()))),
-        TargetName::Embedded => {
-            Ok(Box::new(EmbeddedTarget::new(workload.clone(), options.clone())))
-        }
-    }
+    let (workload, options) = (workload.clone(), options.clone());
+    Ok(match name {
+        TargetName::Remote(url) => Box::new(RemoteTarget::open(url, workload, options)?),
+        TargetName::InCore => Box::new(InCoreTarget::new(workload, options)),
+        TargetName::Embedded => Box::new(EmbeddedTarget::new(workload, options)),
+    })
 }
 
 /// An error that prevents a complete measurement of a target.
 #[derive(Debug, thiserror::Error)]
+#[expect(missing_docs, reason = "the messages describe the variants and their fields")]
 pub enum Failure {
-    /// The target's name cannot be resolved to an address.
     #[error("cannot resolve {target}: {source}")]
-    Resolve {
-        /// The target as given.
-        target: String,
-        /// The resolver's error.
-        source: io::Error,
-    },
-    /// A connection failed.
+    Resolve { target: String, source: io::Error },
     #[error("cannot connect to {target}: {source}")]
-    Connect {
-        /// The address.
-        target: String,
-        /// The I/O error.
-        source: io::Error,
-    },
-    /// Connections were lost, and reconnecting failed.
+    Connect { target: String, source: io::Error },
     #[error(
-        "{target} failed during the run: connection lost ({cause}), and reconnecting failed: {again}"
+        "{target} failed during the run: connection lost ({cause}), and reconnecting failed: \
+         {retry_error}"
     )]
-    ConnectionLost {
-        /// The address.
-        target: String,
-        /// The error of the first connection.
-        cause: String,
-        /// The error of the reconnection attempt.
-        again: String,
-    },
-    /// The target stopped replying.
+    ConnectionLost { target: String, cause: String, retry_error: String },
     #[error("{target} sent no reply for {seconds} s with {requests} requests in flight")]
-    Unresponsive {
-        /// The address.
-        target: String,
-        /// The time without a reply, in seconds.
-        seconds: f64,
-        /// Number of requests in flight.
-        requests: usize,
-    },
-    /// The target rejected the connection.
+    Unresponsive { target: String, seconds: f64, requests: usize },
     #[error("{target} rejected the connection: {text}")]
-    Refused {
-        /// The address.
-        target: String,
-        /// The target's error message.
-        text: String,
-    },
-    /// The target does not support the workload.
-    #[error("{target} cannot run this workload: {why}")]
-    Unsupported {
-        /// The address.
-        target: String,
-        /// The unsupported part.
-        why: String,
-    },
-    /// The target sent an invalid reply.
+    Refused { target: String, text: String },
+    #[error("{target} cannot run this workload: {reason}")]
+    Unsupported { target: String, reason: String },
     #[error("protocol error from {target}: {cause}")]
-    Protocol {
-        /// The address.
-        target: String,
-        /// The parse error.
-        cause: String,
-    },
-    /// Writes failed in the load phase, so the target is missing keys of the workload.
-    #[error("{target} refused {refused} of {keys} writes while loading: {first}")]
-    Loading {
-        /// The address.
-        target: String,
-        /// Number of failed writes.
-        refused: u64,
-        /// Number of keys to write.
-        keys: u64,
-        /// The text of the first error.
-        first: String,
-    },
-    /// The in-process engine failed.
+    Protocol { target: String, cause: String },
+    #[error("{target} refused {refused} of {keys} writes while loading: {first_error}")]
+    Loading { target: String, refused: u64, keys: u64, first_error: String },
     #[error("the engine failed: {0}")]
-    Engine(
-        /// The engine's error message.
-        String,
-    ),
-    /// A remote load agent failed.
-    #[error("the agent at {agent} failed: {}", why.escape_debug())]
-    Agent {
-        /// The agent's address.
-        agent: String,
-        /// The reason.
-        why: String,
-    },
-    /// A system call of the load generator failed.
+    Engine(String),
+    #[error("the agent at {agent} failed: {}", reason.escape_debug())]
+    Agent { agent: String, reason: String },
     #[error("the load generator failed: {context}: {source}")]
-    Generator {
-        /// The operation that failed.
-        context: &'static str,
-        /// The I/O error.
-        source: io::Error,
-    },
+    Generator { context: &'static str, source: io::Error },
 }
 
 /// The result of [`Target::prepare`].
@@ -300,17 +226,34 @@ pub struct GeneratorCost {
     pub starved_share: f64,
 }
 
-/// Pins this thread to `cpus`. Does nothing if the set is empty.
-fn pin(cpus: &BTreeSet<usize>) -> Result<(), Failure> {
-    if cpus.is_empty() {
-        return Ok(());
+/// How one or more load threads spent their time.
+#[derive(Clone, Copy, Default)]
+struct ThreadTime {
+    cpu: Duration,
+    /// Time spent runnable but waiting for a CPU.
+    cpu_wait: Duration,
+    wall: Duration,
+}
+
+impl ThreadTime {
+    fn merge(&mut self, other: Self) {
+        self.cpu += other.cpu;
+        self.cpu_wait += other.cpu_wait;
+        self.wall += other.wall;
     }
-    let mut set = CpuSet::new();
-    cpus.iter().filter(|&&it| it < CpuSet::MAX_CPU).for_each(|&it| set.set(it));
-    sched_setaffinity(None, &set).map_err(|error| Failure::Generator {
-        context: "pin to --client-cpus",
-        source: error.into(),
-    })
+
+    fn busy_share(self) -> f64 {
+        self.cpu.as_secs_f64() / self.wall.as_secs_f64().max(f64::MIN_POSITIVE)
+    }
+
+    fn starved_share(self) -> f64 {
+        self.cpu_wait.as_secs_f64() / self.wall.as_secs_f64().max(f64::MIN_POSITIVE)
+    }
+}
+
+fn pin(cpus: &BTreeSet<usize>) -> Result<(), Failure> {
+    pin_thread(cpus)
+        .map_err(|source| Failure::Generator { context: "pin to --client-cpus", source })
 }
 
 fn thread_cpu_time() -> Duration {

@@ -9,13 +9,16 @@ use super::{MeasureOptions, OutputOptions, SearchOptions, ServerOptions, TargetN
 use crate::server::CommandTemplate;
 use crate::tune::Loss;
 
+/// Longer budgets are clamped, so that computing a deadline cannot overflow.
+const BUDGET_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+
 /// Options of `capacity`.
 #[derive(Clone, Debug, Args)]
 #[command(
     mut_arg("duration", |it| it.default_value("1s")),
     mut_arg("warmup", |it| it.default_value("250ms")),
     mut_arg("keys", |it| it.default_value("100000")),
-    mut_args(hidden)
+    mut_args(hide_search_controlled)
 )]
 pub struct CapacityOptions {
     /// The servers to measure, such as redis://HOST; for a cluster, give any node. The benchmark
@@ -54,7 +57,7 @@ pub struct CapacityOptions {
 
 /// The deployment mode that `tune` optimizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Tuned {
+pub enum TuneMode {
     /// The `gridkv` server, as a single node.
     Server,
     /// The embedded library, called from --threads threads in this process.
@@ -67,19 +70,20 @@ pub enum Tuned {
     mut_arg("duration", |it| it.default_value("1s")),
     mut_arg("warmup", |it| it.default_value("250ms")),
     mut_arg("keys", |it| it.default_value("100000")),
-    mut_arg("settings", |it| it.help("A GridKV option applied to all trials, such as `cache=4GiB`. May be repeated")),
-    mut_args(hidden)
+    mut_arg("settings", |it| it.help("A GridKV option applied to all trials, such as `cache=4GiB`. \
+        May be repeated")),
+    mut_args(hide_search_controlled)
 )]
 pub struct TuneOptions {
     /// Tune the server or the library. Either is started locally with new data directories; running
     /// nodes are not touched.
-    #[arg(value_enum, default_value_t = Tuned::Server)]
-    pub what: Tuned,
+    #[arg(value_enum, value_name = "WHAT", default_value_t = TuneMode::Server)]
+    pub what: TuneMode,
     /// The latency bound, which a saturation point search requires.
     #[command(flatten)]
     pub search: SearchOptions,
     /// Required throughput in requests per second. The result is compared with it.
-    #[arg(long, value_name = "RATE", value_parser = super::measure::rate)]
+    #[arg(long = "need", value_name = "RATE", value_parser = super::measure::parse_rate)]
     pub need: Option<f64>,
     /// Acceptable loss of acknowledged writes on power failure. Only this option determines the
     /// allowed durability settings.
@@ -87,10 +91,10 @@ pub struct TuneOptions {
     pub loss: Loss,
     /// Also measure a competitor on the same CPUs: `valkey-server` or `redis-server`, configured
     /// for equal durability, or a command line with {port} and {dir}. May be repeated.
-    #[arg(long, value_name = "PROGRAM")]
+    #[arg(long = "beside", value_name = "PROGRAM")]
     pub beside: Vec<CommandTemplate>,
     /// Approximate time budget. At least three rounds of trials and three of searches always run.
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = budget)]
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_budget)]
     pub budget: Duration,
     /// Path of the `gridkv` binary. Default: the one in the same directory as gridkv-bench.
     #[arg(long, value_name = "PATH")]
@@ -110,12 +114,11 @@ pub struct TuneOptions {
 }
 
 /// Hides the options that a search controls from the help text.
-fn hidden(argument: clap::Arg) -> clap::Arg {
+fn hide_search_controlled(argument: clap::Arg) -> clap::Arg {
     let is_decided = ["rate", "requests", "load", "hgrm"].contains(&argument.get_id().as_str());
     if is_decided { argument.hide(true) } else { argument }
 }
 
-fn budget(text: &str) -> Result<Duration, String> {
-    let time = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    Ok(time.min(Duration::from_secs(7 * 24 * 3600)))
+fn parse_budget(text: &str) -> Result<Duration, humantime::DurationError> {
+    Ok(humantime::parse_duration(text)?.min(BUDGET_MAX))
 }

@@ -32,7 +32,7 @@ pub struct ClusterOptions {
     #[arg(long, value_name = "PATH")]
     pub upgrade_to: Option<PathBuf>,
     /// Options for all nodes, such as `--node '--durability none --cores 1'`. May be repeated.
-    #[arg(long, value_name = "OPTIONS", value_parser = argv, allow_hyphen_values = true)]
+    #[arg(long, value_name = "OPTIONS", value_parser = parse_arguments, allow_hyphen_values = true)]
     pub node: Vec<Arguments>,
     /// Server startup options.
     #[command(flatten)]
@@ -56,17 +56,18 @@ impl ClusterOptions {
         self.replicas.unwrap_or_else(|| self.nodes.min(3))
     }
 
-    /// Builds the fault schedule.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the schedule is invalid.
-    pub fn faults(&self) -> Result<Faults, nodes::Error> {
+    /// Returns the arguments of all `--node` options.
+    pub(crate) fn node_arguments(&self) -> Vec<String> {
+        self.node.iter().flat_map(|it| it.0.iter().cloned()).collect()
+    }
+
+    /// Builds and validates the fault schedule.
+    pub(crate) fn faults(&self) -> Result<Faults, nodes::Error> {
         let duration = self.measure.duration;
         Faults::new(&self.faults, self.nodes.into(), duration).map_err(nodes::Error::Faults)
     }
 }
 
-fn argv(text: &str) -> Result<Arguments, String> {
+fn parse_arguments(text: &str) -> Result<Arguments, String> {
     shlex::split(text).map(Arguments).ok_or_else(|| "unterminated quote".to_owned())
 }

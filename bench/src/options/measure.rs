@@ -5,9 +5,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, ValueEnum};
+use humantime::parse_duration;
 
-use super::{TargetName, WorkloadOptions, cpu_list, positive, share, usage_error_line};
+use super::{
+    TargetName, WorkloadOptions, parse_cpus, parse_fraction, parse_positive, usage_error_line,
+};
 use crate::pace::{Arrivals, Pace};
+
+/// Stands in for an unlimited `--reconnect-for` in an agent's arguments; about 194 days.
+const RECONNECT_FOR_MAX: Duration = Duration::from_secs(1 << 24);
 
 /// Options that control the load on a target.
 #[derive(Clone, Debug, Args)]
@@ -16,23 +22,23 @@ pub struct MeasureOptions {
     #[command(flatten)]
     pub workload: WorkloadOptions,
     /// Total number of connections across all load threads.
-    #[arg(long, short = 'c', default_value_t = 50, value_parser = positive)]
+    #[arg(long, short = 'c', default_value_t = 50, value_parser = parse_positive)]
     pub connections: usize,
     /// Maximum requests in flight per connection. A closed loop sends them as one batch and waits
     /// for all replies. An open loop queues further requests and includes the queueing time in
     /// their latency.
-    #[arg(long, short = 'P', default_value_t = 1, value_parser = positive)]
+    #[arg(long, short = 'P', default_value_t = 1, value_parser = parse_positive)]
     pub pipeline: usize,
     /// Number of load threads.
-    #[arg(long, default_value_t = 1, value_parser = positive)]
+    #[arg(long, default_value_t = 1, value_parser = parse_positive)]
     pub threads: usize,
     /// CPUs to pin the load threads to, such as `1` or `1,3-4`. Default: the CPUs that the server
     /// is not pinned to, if they can be determined.
-    #[arg(long, value_name = "LIST", value_parser = cpu_list)]
+    #[arg(long, value_name = "LIST", value_parser = parse_cpus)]
     pub client_cpus: Option<CpuList>,
     /// Run an open loop: start this many requests per second regardless of replies, and measure
     /// latency from each intended start time to avoid coordinated omission. Default: closed loop.
-    #[arg(long, value_parser = rate)]
+    #[arg(long, value_parser = parse_rate)]
     pub rate: Option<f64>,
     /// Arrival process of an open loop.
     #[arg(long, value_enum, default_value_t = Arrivals::Poisson)]
@@ -41,26 +47,26 @@ pub struct MeasureOptions {
     #[arg(long)]
     pub load: bool,
     /// Warm-up time before the measurement.
-    #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "1s", value_parser = parse_duration)]
     pub warmup: Duration,
     /// Duration of the measurement.
-    #[arg(long, default_value = "10s", value_parser = humantime::parse_duration, conflicts_with = "requests")]
+    #[arg(long, default_value = "10s", value_parser = parse_duration, conflicts_with = "requests")]
     pub duration: Duration,
     /// Measure a fixed number of requests.
     #[arg(long, short = 'n', value_parser = clap::value_parser!(u64).range(1..))]
     pub requests: Option<u64>,
     /// Abort the run if no reply arrives for this long.
-    #[arg(long, default_value = "10s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "10s", value_parser = parse_duration)]
     pub reply_timeout: Duration,
     /// Close a connection whose oldest request exceeds this age. Its requests count as unanswered,
     /// and it is replaced by a connection to another of the target's servers. Default: no timeout.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub request_timeout: Option<Duration>,
     /// Keep trying to reconnect to unreachable servers for this long.
-    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "0s", value_parser = parse_duration)]
     pub reconnect_for: Duration,
     /// Fail if more than this fraction of the requests is rejected or unanswered.
-    #[arg(long, value_name = "SHARE", default_value_t = 0.01, value_parser = share)]
+    #[arg(long, value_name = "SHARE", default_value_t = 0.01, value_parser = parse_fraction)]
     pub errors_max: f64,
     /// Report the server's resident memory before and after --load, and the overhead per key.
     #[arg(long, requires = "load")]
@@ -82,17 +88,17 @@ pub struct MeasureOptions {
 #[derive(Clone, Debug, Args)]
 pub struct EngineOptions {
     /// in-core, embedded: number of engine cores.
-    #[arg(long, default_value_t = 1, value_parser = positive, conflicts_with = "cpus")]
+    #[arg(long, default_value_t = 1, value_parser = parse_positive, conflicts_with = "cpus")]
     pub cores: usize,
     /// in-core, embedded: CPUs for the engine's cores, such as `0` or `0,2-3`.
-    #[arg(long, value_name = "LIST", value_parser = cpu_list)]
+    #[arg(long, value_name = "LIST", value_parser = parse_cpus)]
     pub cpus: Option<CpuList>,
     /// in-core, embedded: an engine option, such as `idle=poll`, or `data={dir}` for a new
     /// directory. May be repeated.
-    #[arg(long = "engine", value_name = "NAME=VALUE", value_parser = engine_option)]
+    #[arg(long = "engine", value_name = "NAME=VALUE", value_parser = parse_engine_setting)]
     pub settings: Vec<EngineSetting>,
     /// in-core: requests per batch. Batches of more than one are read with `get_many`.
-    #[arg(long, default_value_t = 1, value_parser = positive)]
+    #[arg(long, default_value_t = 1, value_parser = parse_positive)]
     pub batch: usize,
     /// in-core, embedded: time each write of --load to find the maximum latency while the store
     /// grows.
@@ -134,6 +140,11 @@ impl MeasureOptions {
         self.rate.map_or(Pace::Closed, |rate| Pace::Open { rate, arrivals: self.arrivals })
     }
 
+    /// Returns the duration of the measurement, or `None` if it ends after `--requests`.
+    pub(crate) fn time_limit(&self) -> Option<Duration> {
+        self.requests.is_none().then_some(self.duration)
+    }
+
     /// Checks that `target` supports these options.
     ///
     /// # Errors
@@ -141,11 +152,12 @@ impl MeasureOptions {
     /// Returns a message that names the unsupported option.
     pub fn check(&self, target: &TargetName) -> Result<(), String> {
         let is_resp = matches!(target, TargetName::Remote(_));
+        let is_blocking = self.engine.calls == CallStyle::Blocking;
         let wrong = match target {
             TargetName::InCore if self.rate.is_some() => {
                 "does not support an open loop: omit --rate"
             }
-            TargetName::Embedded if self.calls_one_by_one() && self.pipeline > 1 => {
+            TargetName::Embedded if is_blocking && self.pipeline > 1 => {
                 "makes one blocking call at a time: --pipeline needs --calls async or batch"
             }
             _ if self.idle_connections.is_some() && !is_resp => {
@@ -189,11 +201,11 @@ impl MeasureOptions {
             ("rate", self.rate.map(|it| it.to_string())),
             ("arrivals", self.arrivals.to_possible_value().map(|it| it.get_name().to_owned())),
             ("warmup", Some(time(self.warmup))),
-            ("duration", self.requests.is_none().then(|| time(self.duration))),
+            ("duration", self.time_limit().map(time)),
             ("requests", self.requests.map(|it| it.to_string())),
             ("reply-timeout", Some(time(self.reply_timeout))),
             ("request-timeout", self.request_timeout.map(time)),
-            ("reconnect-for", Some(time(self.reconnect_for.min(Duration::from_secs(1 << 24))))),
+            ("reconnect-for", Some(time(self.reconnect_for.min(RECONNECT_FOR_MAX)))),
         ];
         let given =
             options.into_iter().filter_map(|(name, value)| Some(format!("--{name}={}", value?)));
@@ -204,17 +216,12 @@ impl MeasureOptions {
     pub(crate) fn from_arguments(arguments: &[String]) -> Result<Self, String> {
         #[derive(Parser)]
         #[command(no_binary_name = true)]
-        struct Alone {
+        struct Standalone {
             #[command(flatten)]
             measure: MeasureOptions,
         }
-        Alone::try_parse_from(arguments)
-            .map(|it| it.measure)
-            .map_err(|error| usage_error_line(&error))
-    }
-
-    fn calls_one_by_one(&self) -> bool {
-        self.engine.calls == CallStyle::Blocking
+        let parsed = Standalone::try_parse_from(arguments);
+        Ok(parsed.map_err(|error| usage_error_line(&error))?.measure)
     }
 }
 
@@ -223,12 +230,12 @@ impl MeasureOptions {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CpuList(pub BTreeSet<usize>);
 
-fn engine_option(text: &str) -> Result<EngineSetting, String> {
+fn parse_engine_setting(text: &str) -> Result<EngineSetting, String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok(EngineSetting { name: name.to_owned(), value: value.to_owned() })
 }
 
-pub(super) fn rate(text: &str) -> Result<f64, String> {
+pub(super) fn parse_rate(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(rate) if (0.001..=1e9).contains(&rate) => Ok(rate),
         _ => Err("expected requests per second, from 0.001 to 1e9".to_owned()),

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use clap::parser::ValueSource;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 
-pub use capacity::{CapacityOptions, TuneOptions, Tuned};
+pub use capacity::{CapacityOptions, TuneMode, TuneOptions};
 pub use cluster::{Arguments, ClusterOptions};
 pub use measure::{CallStyle, CpuList, EngineOptions, EngineSetting, MeasureOptions};
 pub use output::OutputOptions;
@@ -95,9 +95,8 @@ impl Command {
     ///
     /// Returns a message if the server cannot be sampled.
     pub fn with_sampled_profile(mut self, argv: &[String]) -> Result<Self, String> {
-        let Some(like) = self.options().and_then(|it| it.0.workload.like.clone()) else {
-            return Ok(self);
-        };
+        let like = self.options().and_then(|(measure, _)| measure.workload.like.clone());
+        let Some(like) = like else { return Ok(self) };
         let TargetName::Remote(url) = &like else {
             return Err(format!("--like {like}: expected the address of a server"));
         };
@@ -107,15 +106,14 @@ impl Command {
             Cli::command().try_get_matches_from(argv).map_err(|error| usage_error_line(&error))?;
         let (_, matches) = matches.subcommand().expect("the command line was already parsed once");
         let is_given = |name: &&str| matches.value_source(name) == Some(ValueSource::CommandLine);
-        let sampled = profile
-            .arguments()
-            .into_iter()
-            .filter(|it| !it.0.iter().any(is_given))
-            .flat_map(|it| it.1);
-        let argv = argv.iter().cloned().chain(sampled);
-        let mut command = Cli::try_parse_from(argv)
-            .map_err(|error| format!("--like: {}", usage_error_line(&error)))?
-            .command;
+        let mut argv = argv.to_vec();
+        for (overriding_options, arguments) in profile.arguments() {
+            if !overriding_options.iter().any(is_given) {
+                argv.extend(arguments);
+            }
+        }
+        let Cli { mut command } = Cli::try_parse_from(argv)
+            .map_err(|error| format!("--like: {}", usage_error_line(&error)))?;
         let (measure, _) = command.options().expect("the subcommand is unchanged");
         measure.workload.profile = Some(format!("like {like}: {}", profile.describe()));
         Ok(command)
@@ -234,26 +232,25 @@ impl Compared {
     pub(crate) fn target(&self) -> Result<TargetTemplate, String> {
         match self {
             Self::Target(target) => Ok(target.clone()),
-            Self::File(_) => {
-                Err("a report can only be compared with a report: save one with `run --rounds 5 --json`"
-                    .to_owned())
-            }
+            Self::File(_) => Err("a report can only be compared with a report: \
+                save one with `run --rounds 5 --json`"
+                .to_owned()),
         }
     }
 }
 
-fn cpu_list(text: &str) -> Result<CpuList, String> {
+fn parse_cpus(text: &str) -> Result<CpuList, String> {
     parse_cpu_list(text).map(CpuList).ok_or_else(|| "expected a CPU list such as 1,3-4".to_owned())
 }
 
-fn positive(text: &str) -> Result<usize, String> {
+fn parse_positive(text: &str) -> Result<usize, String> {
     match text.parse() {
         Ok(number) if number > 0 => Ok(number),
         _ => Err("expected a positive integer".to_owned()),
     }
 }
 
-fn share(text: &str) -> Result<f64, String> {
+fn parse_fraction(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(share) if (0.0..=1.0).contains(&share) => Ok(share),
         _ => Err("expected a number from 0 to 1".to_owned()),
@@ -267,24 +264,25 @@ pub(crate) fn parse_measure(target: &str, line: &str) -> MeasureOptions {
     let arguments = arguments.chain(line.split_ascii_whitespace());
     match Cli::try_parse_from(arguments).unwrap_or_else(|error| panic!("{error}")).command {
         Command::Run(options) => options.measure,
-        _ => unreachable!("the line says run"),
+        _ => unreachable!("the subcommand is `run`"),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
     use crate::keys::Distribution;
     use crate::pace::{Arrivals, Pace};
-    use crate::workload::{CommandTemplate, Mix, Operation, Preset, Sizes, Workload};
-    use std::time::Duration;
+    use crate::workload::{CustomCommand, Mix, Operation, Preset, Sizes, Workload};
 
     fn parse(line: &str) -> Result<RunOptions, String> {
         let arguments = ["gridkv-bench", "run", "resp://[::1]:7000"];
         let arguments = arguments.into_iter().chain(line.split_ascii_whitespace());
         match Cli::try_parse_from(arguments).map_err(|it| it.to_string())?.command {
             Command::Run(options) => Ok(options),
-            _ => unreachable!("the line says run"),
+            _ => unreachable!("the subcommand is `run`"),
         }
     }
 
@@ -303,7 +301,7 @@ mod tests {
             value_sizes: Sizes::Uniform(16, 1024),
             is_distinct: true,
             mix: Mix::new(&[(Operation::Get, 95.0), (Operation::Command(0), 5.0)]).unwrap(),
-            commands: vec![CommandTemplate::parse("ttl=TTL_{key}").unwrap()],
+            commands: vec![CustomCommand::parse("ttl=TTL_{key}").unwrap()],
             distribution: Distribution::Zipfian { theta: 0.9 },
             scan_rows: (5, 5),
             time_to_live: Some((Duration::from_secs(10), Duration::from_secs(60))),
@@ -324,15 +322,11 @@ mod tests {
         let named = workload("--workload ycsb-d");
         let preset = Preset::named("ycsb-d").unwrap();
         assert_eq!((named.name, named.mix), (Some("ycsb-d"), preset.mix));
-        assert_eq!(
-            (named.value_sizes, named.distribution),
-            (Sizes::Fixed(1000), preset.distribution)
-        );
+        assert_eq!(named.value_sizes, Sizes::Fixed(1000));
+        assert_eq!(named.distribution, preset.distribution);
         let changed = workload("--workload ycsb-d --reads 1 --distribution uniform --value-size 5");
-        assert_eq!(
-            (changed.mix, changed.distribution),
-            (Mix::of_reads(1.0), Distribution::Uniform)
-        );
+        assert_eq!(changed.mix, Mix::of_reads(1.0));
+        assert_eq!(changed.distribution, Distribution::Uniform);
         assert_eq!(changed.value_sizes, Sizes::Fixed(5));
     }
 
@@ -349,15 +343,16 @@ mod tests {
     #[test]
     fn arguments_for_agents_give_the_same_load() {
         for line in [
-            "--workload ycsb-e --keys 7 --key-size 9:1,20:3 --scan-rows 2-3 --ttl 1s-90s -n 5 --distinct --seed 3",
-            "--mix get=3,x=1 --command x=TTL_{key} --value-size lognormal:9:1:99 --distribution hotspot --hot-keys 0.1",
-            "--reads 0.3 -c 7 -P 3 --threads 2 --rate 1234.5 --arrivals fixed --warmup 1ms --duration 7ms --request-timeout 1s",
+            "--workload ycsb-e --keys 7 --key-size 9:1,20:3 --scan-rows 2-3 --ttl 1s-90s -n 5 \
+             --distinct --seed 3",
+            "--mix get=3,x=1 --command x=TTL_{key} --value-size lognormal:9:1:99 --distribution \
+             hotspot --hot-keys 0.1",
+            "--reads 0.3 -c 7 -P 3 --threads 2 --rate 1234.5 --arrivals fixed --warmup 1ms \
+             --duration 7ms --request-timeout 1s",
         ] {
             let ours = parse(line).unwrap().measure;
-            assert_eq!(
-                format!("{:?}", MeasureOptions::from_arguments(&ours.arguments()).unwrap()),
-                format!("{ours:?}")
-            );
+            let parsed = MeasureOptions::from_arguments(&ours.arguments()).unwrap();
+            assert_eq!(format!("{parsed:?}"), format!("{ours:?}"));
         }
     }
 

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::Args;
+use humantime::parse_duration;
 
 use crate::responder::Stall;
 
@@ -14,10 +15,11 @@ pub struct RespondOptions {
     #[arg(long, default_value = "127.0.0.1:7390")]
     pub listen: SocketAddr,
     /// Stall all connections once, for this long.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pub stall: Option<Duration>,
     /// Delay from the first request to the start of the stall.
-    #[arg(long, value_name = "TIME", default_value = "2s", value_parser = humantime::parse_duration, requires = "stall")]
+    #[arg(long, value_name = "TIME", default_value = "2s")]
+    #[arg(value_parser = parse_duration, requires = "stall")]
     pub stall_after: Duration,
 }
 

@@ -14,7 +14,7 @@ pub struct ScenarioOptions {
     pub sections: Vec<String>,
     /// Override a variable, or replace the values of a matrix with a comma-separated list. May be
     /// repeated.
-    #[arg(long = "set", value_name = "NAME=VALUE", value_parser = assignment)]
+    #[arg(long = "set", value_name = "NAME=VALUE", value_parser = parse_assignment)]
     pub overrides: Vec<(String, String)>,
     /// Parent directory for all data directories, on the disk under test. Default: the system's
     /// temporary directory.
@@ -28,7 +28,7 @@ pub struct ScenarioOptions {
     pub dry_run: bool,
 }
 
-fn assignment(text: &str) -> Result<(String, String), &'static str> {
+fn parse_assignment(text: &str) -> Result<(String, String), &'static str> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.to_owned(), value.to_owned()))
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use humantime::parse_duration;
 
 use crate::rounds::knee::Bound;
 use crate::rounds::{Procedure, Search};
@@ -11,17 +12,17 @@ use crate::rounds::{Procedure, Search};
 #[derive(Clone, Debug, Args)]
 pub struct SearchOptions {
     /// Latency bound: 99 % of the requests must complete within this time, such as `2ms`.
-    #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration, conflicts_with = "bound")]
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, conflicts_with = "bound")]
     pub p99: Option<Duration>,
     /// Latency bound for any percentile, such as `p95=1ms` or `p99.9=5ms`.
     #[arg(long, value_name = "pNN=TIME")]
     pub bound: Option<Bound>,
     /// Initial rate of a search. Default: 75 % of the closed-loop throughput.
-    #[arg(long, value_name = "RATE", value_parser = super::measure::rate)]
+    #[arg(long, value_name = "RATE", value_parser = super::measure::parse_rate)]
     pub knee_start: Option<f64>,
     /// End a search when the lowest failing rate is within this fraction of the highest passing
     /// rate.
-    #[arg(long, value_name = "SHARE", default_value_t = 0.05, value_parser = knee_precision)]
+    #[arg(long, value_name = "SHARE", default_value_t = 0.05, value_parser = parse_precision)]
     pub knee_precision: f64,
 }
 
@@ -30,12 +31,8 @@ impl SearchOptions {
         self.bound.or_else(|| Some(Bound::new(99.0, self.p99?)))
     }
 
-    /// Returns a measurement method that searches for the saturation point.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message if no latency bound was given.
-    pub fn procedure(&self) -> Result<Procedure, String> {
+    /// Returns a saturation point search. Fails if no latency bound was given.
+    pub(crate) fn procedure(&self) -> Result<Procedure, String> {
         self.search_within(self.bound())
     }
 
@@ -53,30 +50,32 @@ impl SearchOptions {
 pub struct KneeOption {
     /// Search for the saturation point (knee), the highest rate that meets the latency bound, in
     /// each round; see --p99. An optional time, such as `5ms`, sets a bound on p99.9.
-    #[arg(long, value_name = "TIME", num_args = 0..=1, value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "TIME", num_args = 0..=1, value_parser = parse_duration)]
+    // Clap requires the nested `Option` for a flag whose value is optional.
     pub knee: Option<Option<Duration>>,
 }
 
 impl KneeOption {
-    /// Returns a search if `--knee` was given or `is_implied` is set, and a single run otherwise.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message if a search has no latency bound or more than one.
-    pub fn procedure(&self, search: &SearchOptions, is_implied: bool) -> Result<Procedure, String> {
-        match (self.knee, search.bound()) {
-            (Some(Some(_)), Some(_)) => {
-                Err("--knee TIME sets a bound on p99.9: omit either TIME or the other bound"
-                    .to_owned())
-            }
-            (Some(Some(time)), None) => search.search_within(Some(Bound::new(99.9, time))),
-            (None, bound) if !is_implied => Ok(Procedure { bound, search: None }),
-            _ => search.procedure(),
+    /// Returns a search if `--knee` was given, and a single run otherwise.
+    pub(crate) fn procedure(&self, options: &SearchOptions) -> Result<Procedure, String> {
+        match self.knee {
+            Some(_) => self.search(options),
+            None => Ok(Procedure { bound: options.bound(), search: None }),
         }
+    }
+
+    /// Returns a search. Fails unless exactly one latency bound was given.
+    pub(crate) fn search(&self, options: &SearchOptions) -> Result<Procedure, String> {
+        let Some(time) = self.knee.flatten() else { return options.procedure() };
+        if options.bound().is_some() {
+            let conflict = "--knee TIME sets a bound on p99.9: omit either TIME or the other bound";
+            return Err(conflict.to_owned());
+        }
+        options.search_within(Some(Bound::new(99.9, time)))
     }
 }
 
-fn knee_precision(text: &str) -> Result<f64, String> {
+fn parse_precision(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(share) if (0.001..=1.0).contains(&share) => Ok(share),
         _ => Err("expected a fraction from 0.001 to 1".to_owned()),

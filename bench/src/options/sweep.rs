@@ -8,7 +8,10 @@ use crate::sweep::{Knob, POINTS_MAX};
 
 /// Options of `sweep`.
 #[derive(Clone, Debug, Args)]
-#[command(mut_arg("duration", |it| it.default_value("2s")), mut_arg("warmup", |it| it.default_value("500ms")))]
+#[command(
+    mut_arg("duration", |it| it.default_value("2s")),
+    mut_arg("warmup", |it| it.default_value("500ms"))
+)]
 pub struct SweepOptions {
     /// The target: resp://HOST:PORT, `in-core` or `embedded`. With --cmd it may use the command's
     /// placeholders, and `auto` means resp://127.0.0.1:{port}.
@@ -48,12 +51,8 @@ pub struct SweepOptions {
 }
 
 impl SweepOptions {
-    /// Checks that the knobs define a valid sweep.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message if they do not.
-    pub fn check(&self) -> Result<(), String> {
+    /// Checks the constraints between options that clap cannot express.
+    pub(crate) fn check(&self) -> Result<(), String> {
         let names: Vec<&str> = self.knobs.iter().map(|it| it.name.as_str()).collect();
         let point_count: usize = self.knobs.iter().map(|it| it.values.len()).product();
         match names[..] {

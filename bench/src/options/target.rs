@@ -24,15 +24,16 @@ impl TargetName {
 }
 
 const SCHEMES: [&str; 4] = ["resp://", "resps://", "unix://", "memcached://"];
+/// A `?` in a password would be taken for the start of the URL's query.
+const AMBIGUOUS_PASSWORD: &str =
+    "a password that contains `?` must be given in GRIDKV_BENCH_PASSWORD";
 
 impl FromStr for TargetName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         if text.split_once('?').is_some_and(|it| it.1.contains('@')) {
-            return Err(
-                "a password that contains `?` must be given in GRIDKV_BENCH_PASSWORD".to_owned()
-            );
+            return Err(AMBIGUOUS_PASSWORD.to_owned());
         }
         if let Some(url) = from_redis_address(text) {
             return Ok(Self::Remote(url?));
@@ -44,17 +45,17 @@ impl FromStr for TargetName {
             }
             None if text == "in-core" => Ok(Self::InCore),
             None if text == "embedded" => Ok(Self::Embedded),
-            _ => Err("expected resp://HOST:PORT or redis://HOST, resps:// or rediss:// with TLS, HOST:PORT, \
-                      unix://PATH, memcached://HOST:PORT, in-core or embedded"
+            _ => Err("expected resp://HOST:PORT or redis://HOST, resps:// or rediss:// with TLS, \
+                      HOST:PORT, unix://PATH, memcached://HOST:PORT, in-core or embedded"
                 .to_owned()),
         }
     }
 }
 
 /// Converts the address forms of Redis clients to a `resp://` or `resps://` URL: `HOST:PORT`, and
-/// `redis://USER:PASSWORD@HOST/0` with an optional port.
+/// `redis://USER:PASSWORD@HOST/0` with an optional port. Returns `None` for other forms.
 fn from_redis_address(text: &str) -> Option<Result<String, String>> {
-    let has_port = |it: &str| it.rsplit_once(':').is_some_and(|it| it.1.parse::<u16>().is_ok());
+    let has_port = |host: &str| host.rsplit_once(':').is_some_and(|it| it.1.parse::<u16>().is_ok());
     let (scheme, rest) = match text.split_once("://") {
         Some(("redis" | "valkey", rest)) => ("resp", rest),
         Some(("rediss" | "valkeys", rest)) => ("resps", rest),
@@ -71,9 +72,7 @@ fn from_redis_address(text: &str) -> Option<Result<String, String>> {
     let servers: Vec<String> = servers.split(',').map(with_port).collect();
     let user = percent_encoding::percent_decode_str(user).decode_utf8_lossy();
     if user.contains('?') {
-        return Some(Err(
-            "a password that contains `?` must be given in GRIDKV_BENCH_PASSWORD".to_owned()
-        ));
+        return Some(Err(AMBIGUOUS_PASSWORD.to_owned()));
     }
     Some(Ok(format!("{scheme}://{user}{}{query}", servers.join(","))))
 }
@@ -131,6 +130,7 @@ pub fn mask_argument_passwords(argv: &[String]) -> Vec<String> {
         let (name, value) =
             word.split_once('=').filter(|it| !it.0.contains([' ', '/'])).unwrap_or(("", word));
         let prefix = &word[..word.len() - value.len()];
+        // The value may be a command line. A single bare word ends the recursion.
         let inner = shlex::split(value)
             .filter(|it| *it != [value] || !prefix.is_empty())
             .unwrap_or_default();
@@ -172,11 +172,9 @@ mod tests {
         ] {
             assert_eq!(text.parse(), Ok(TargetName::Remote(ours.to_owned())));
         }
-        assert!(
-            ["redis://host/1", "host", "redis://:a%3Fb@host"]
-                .iter()
-                .all(|it| it.parse::<TargetName>().is_err())
-        );
+        for text in ["redis://host/1", "host", "redis://:a%3Fb@host"] {
+            assert!(text.parse::<TargetName>().is_err(), "{text}");
+        }
     }
 
     #[test]

@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 
-use super::{positive, share};
+use super::{parse_fraction, parse_positive};
 use crate::keys::{Distribution, KeyBuffer};
 use crate::workload::{
-    CommandTemplate, Mix, Operation, PRESET_NAMES, Preset, ROW_BYTES, Sizes, Trace, Workload,
+    CustomCommand, Mix, Operation, PRESET_NAMES, Preset, ROW_BYTES, Sizes, Trace, Workload,
 };
 
 /// The default value size in bytes, unless a preset or an option overrides it.
 const VALUE_BYTES: usize = 64;
+const CUSTOM_COMMANDS_MAX: usize = 100;
+const KEY_BYTES_MAX: usize = 64 << 10;
+const SCAN_ROWS_MAX: usize = 10_000;
 
 /// Options that define the workload.
 #[derive(Clone, Debug, Args)]
@@ -21,14 +24,15 @@ pub struct WorkloadOptions {
     /// A preset workload with values of 1000 B: ycsb-a (50 % reads, 50 % writes), ycsb-b (95 %
     /// reads), ycsb-c (read-only), ycsb-d (reads of the latest keys, inserts), ycsb-e (scans,
     /// inserts) or ycsb-f (reads, read-modify-writes). Other options override the preset.
-    #[arg(long, value_name = "NAME", value_parser = preset)]
+    #[arg(long, value_name = "NAME", value_parser = parse_preset)]
     pub workload: Option<Preset>,
     /// Number of keys.
-    #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=1 << 48))]
+    #[arg(long, default_value_t = 1_000_000)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=1 << 48))]
     pub keys: u64,
     /// Key size in bytes, including the `key:` prefix: a number such as `16`, or a distribution as
     /// for --value-size.
-    #[arg(long, value_name = "BYTES", default_value = "16", value_parser = key_sizes)]
+    #[arg(long, value_name = "BYTES", default_value = "16", value_parser = parse_key_sizes)]
     pub key_size: Sizes,
     /// Value size in bytes: `64`; `16-1024` for a uniform range; `64:90,4096:10` for weighted
     /// sizes; or `lognormal:MEDIAN:SIGMA:MAX`. Default: 64.
@@ -39,7 +43,7 @@ pub struct WorkloadOptions {
     #[arg(long)]
     pub distinct: bool,
     /// Fraction of requests that are reads; the rest are writes. Default: 0.5.
-    #[arg(long, value_parser = share)]
+    #[arg(long, value_parser = parse_fraction)]
     pub reads: Option<f64>,
     /// Operation weights, such as `get=0.95,set=0.05` or `get=90,incr=5,push=5`. Operations: get,
     /// set, insert, scan, rmw (read-modify-write), del, exists, incr, append, and any defined by
@@ -47,26 +51,26 @@ pub struct WorkloadOptions {
     #[arg(long, value_name = "NAME=SHARE,...", conflicts_with = "reads")]
     pub mix: Option<String>,
     /// Define a custom operation for --mix, such as `push=LPUSH {key} {value}`. May be repeated.
-    #[arg(long = "command", value_name = "NAME=COMMAND", value_parser = CommandTemplate::parse)]
-    pub own_commands: Vec<CommandTemplate>,
+    #[arg(long = "command", value_name = "NAME=COMMAND", value_parser = CustomCommand::parse)]
+    pub own_commands: Vec<CustomCommand>,
     /// Distribution of requests over keys. Default: uniform.
     #[arg(long, value_enum)]
     pub distribution: Option<DistributionName>,
     /// Exponent for --distribution zipfian and latest.
-    #[arg(long, default_value_t = 0.99, value_parser = inner_share)]
+    #[arg(long, default_value_t = 0.99, value_parser = parse_open_fraction)]
     pub zipf_theta: f64,
     /// For --distribution hotspot and exponential: the fraction of keys that are hot or recent.
-    #[arg(long, default_value_t = 0.2, value_parser = inner_share)]
+    #[arg(long, default_value_t = 0.2, value_parser = parse_open_fraction)]
     pub hot_keys: f64,
     /// For --distribution hotspot and exponential: the fraction of requests that go to the hot or
     /// recent keys.
-    #[arg(long, default_value_t = 0.8, value_parser = inner_share)]
+    #[arg(long, default_value_t = 0.8, value_parser = parse_open_fraction)]
     pub hot_requests: f64,
     /// Rows per scan, fixed or uniform over a range, such as `10` or `1-100`.
-    #[arg(long, value_name = "COUNT", default_value = "1-100", value_parser = rows)]
+    #[arg(long, value_name = "COUNT", default_value = "1-100", value_parser = parse_row_range)]
     pub scan_rows: (u32, u32),
     /// Time to live of written keys, such as `60s` or `30s-90s`. Default: no expiry.
-    #[arg(long, value_name = "TIME", value_parser = times)]
+    #[arg(long, value_name = "TIME", value_parser = parse_time_range)]
     pub ttl: Option<TimeRange>,
     /// Seed for all random choices.
     #[arg(long, default_value_t = 1)]
@@ -125,8 +129,8 @@ impl WorkloadOptions {
                 self.key_size, self.keys
             ));
         }
-        if self.own_commands.len() > 100 {
-            return Err("--command can be given at most 100 times".to_owned());
+        if self.own_commands.len() > CUSTOM_COMMANDS_MAX {
+            return Err(format!("--command can be given at most {CUSTOM_COMMANDS_MAX} times"));
         }
         let preset = self.workload.as_ref();
         let mix = match (&self.mix, self.reads, preset) {
@@ -135,10 +139,10 @@ impl WorkloadOptions {
             (None, None, Some(preset)) => preset.mix.clone(),
             (None, None, None) => Mix::of_reads(0.5),
         };
-        if let Some(unused) =
-            self.own_commands.iter().zip(0..).find(|it| !mix.has(Operation::Command(it.1)))
-        {
-            return Err(format!("--command {} is not part of --mix", unused.0.name));
+        for (command, index) in self.own_commands.iter().zip(0..) {
+            if !mix.has(Operation::Command(index)) {
+                return Err(format!("--command {} is not part of --mix", command.name));
+            }
         }
         let value_bytes = if preset.is_some() { ROW_BYTES } else { VALUE_BYTES };
         let workload = Workload {
@@ -172,7 +176,8 @@ impl WorkloadOptions {
                     "--replay: the files define the operations: omit --mix and --reads".to_owned()
                 );
             }
-            (workload.mix, workload.commands) = (mix, trace.commands());
+            workload.mix = mix;
+            workload.commands = trace.commands();
         }
         if workload.mix.has(Operation::Scan) || workload.mix.has(Operation::Insert) {
             return Err("--replay cannot scan or insert: its keys are not numbered".to_owned());
@@ -183,7 +188,6 @@ impl WorkloadOptions {
 
     /// Returns the arguments that reproduce this workload.
     pub(super) fn arguments(&self) -> Vec<String> {
-        let TimeRange(min, max) = self.ttl.unwrap_or(TimeRange(Duration::ZERO, Duration::ZERO));
         let is_synthetic = self.replay.is_empty();
         let distribution = self.distribution.and_then(|it| it.to_possible_value());
         let options = [
@@ -198,7 +202,7 @@ impl WorkloadOptions {
             ("hot-keys", Some(self.hot_keys.to_string())),
             ("hot-requests", Some(self.hot_requests.to_string())),
             ("scan-rows", Some(format!("{}-{}", self.scan_rows.0, self.scan_rows.1))),
-            ("ttl", self.ttl.map(|_| format!("{}ns-{}ns", min.as_nanos(), max.as_nanos()))),
+            ("ttl", self.ttl.map(|it| format!("{}ns-{}ns", it.0.as_nanos(), it.1.as_nanos()))),
             ("seed", Some(self.seed.to_string())),
             ("run-number", Some(self.run_number.to_string())),
         ];
@@ -207,11 +211,8 @@ impl WorkloadOptions {
         let commands =
             self.own_commands.iter().map(|it| format!("--command={}={}", it.name, it.text));
         let files = self.replay.iter().map(|it| format!("--replay={}", it.display()));
-        given
-            .chain(commands)
-            .chain(files)
-            .chain(self.distinct.then(|| "--distinct".to_owned()))
-            .collect()
+        let distinct = self.distinct.then(|| "--distinct".to_owned());
+        given.chain(commands).chain(files).chain(distinct).collect()
     }
 
     fn named(&self, name: DistributionName) -> Distribution {
@@ -249,35 +250,35 @@ impl WorkloadOptions {
     }
 }
 
-fn preset(text: &str) -> Result<Preset, String> {
+fn parse_preset(text: &str) -> Result<Preset, String> {
     Preset::named(text)
         .ok_or_else(|| format!("unknown workload: expected one of {}", PRESET_NAMES.join(", ")))
 }
 
-fn key_sizes(text: &str) -> Result<Sizes, String> {
+fn parse_key_sizes(text: &str) -> Result<Sizes, String> {
     let sizes: Sizes = text.parse()?;
-    if sizes.max() > 64 << 10 {
-        return Err("the maximum key size is 65536 bytes".to_owned());
+    if sizes.max() > KEY_BYTES_MAX {
+        return Err(format!("the maximum key size is {KEY_BYTES_MAX} bytes"));
     }
     Ok(sizes)
 }
 
-fn inner_share(text: &str) -> Result<f64, String> {
+fn parse_open_fraction(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(share) if share > 0.0 && share < 1.0 => Ok(share),
         _ => Err("expected a number above 0 and below 1".to_owned()),
     }
 }
 
-fn rows(text: &str) -> Result<(u32, u32), String> {
+fn parse_row_range(text: &str) -> Result<(u32, u32), String> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
-    match (positive(min), positive(max)) {
-        (Ok(min), Ok(max)) if min <= max && max <= 10_000 => Ok((min as u32, max as u32)),
-        _ => Err("expected a row count such as 10 or 1-100, at most 10000".to_owned()),
+    match (parse_positive(min), parse_positive(max)) {
+        (Ok(min), Ok(max)) if min <= max && max <= SCAN_ROWS_MAX => Ok((min as u32, max as u32)),
+        _ => Err(format!("expected a row count such as 10 or 1-100, at most {SCAN_ROWS_MAX}")),
     }
 }
 
-fn times(text: &str) -> Result<TimeRange, String> {
+fn parse_time_range(text: &str) -> Result<TimeRange, String> {
     let (min, max) = text.split_once('-').unwrap_or((text, text));
     match (humantime::parse_duration(min), humantime::parse_duration(max)) {
         (Ok(min), Ok(max)) if min <= max && min >= Duration::from_millis(1) => {

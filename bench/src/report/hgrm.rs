@@ -15,15 +15,10 @@
 //! halving of the distance to 100 %, one decimal per significant digit of the histogram, and no
 //! last column where it would be infinite.
 
-use std::fmt::Write as _;
-
 use hdrhistogram::Histogram;
 
 /// The divisor that converts nanoseconds to microseconds, the usual unit of the `Value` column.
 pub const MICROSECONDS: f64 = 1e3;
-
-/// The divisor that converts nanoseconds to milliseconds.
-pub const MILLISECONDS: f64 = 1e6;
 
 /// Lines per halving of the distance to 100 %.
 const TICKS_PER_HALF_DISTANCE: f64 = 5.0;
@@ -46,9 +41,9 @@ fn lines(text: &mut String, nanoseconds: &Histogram<u64>, unit: f64) {
     let digits = usize::from(nanoseconds.sigfig());
     let mut line = |nanoseconds: u64, percent: f64, count: u64| {
         let (value, quantile) = (nanoseconds as f64 / unit, percent / 100.0);
-        write!(text, "{value:12.digits$} {quantile:.12} {count:10}").expect(INFALLIBLE);
+        append!(text, "{value:12.digits$} {quantile:.12} {count:10}");
         if percent < 100.0 {
-            write!(text, " {:14.2}", 1.0 / (1.0 - quantile)).expect(INFALLIBLE);
+            append!(text, " {:14.2}", 1.0 / (1.0 - quantile));
         }
         text.push('\n');
     };
@@ -78,27 +73,26 @@ fn next(percent: f64) -> f64 {
 
 fn footer(text: &mut String, nanoseconds: &Histogram<u64>, unit: f64) {
     let digits = usize::from(nanoseconds.sigfig());
-    // The sub-bucket count: the smallest power of two that is at least `2 * 10^digits`.
-    let slot_count = (2 * 10_u64.pow(u32::from(nanoseconds.sigfig()))).next_power_of_two();
-    writeln!(
+    // The smallest power of two that is at least `2 * 10^digits`.
+    let sub_buckets = (2 * 10_u64.pow(u32::from(nanoseconds.sigfig()))).next_power_of_two();
+    append_line!(
         text,
         "#[Mean    = {:12.digits$}, StdDeviation   = {:12.digits$}]\n\
          #[Max     = {:12.digits$}, Total count    = {:12}]\n\
-         #[Buckets = {:12}, SubBuckets     = {slot_count:12}]",
+         #[Buckets = {:12}, SubBuckets     = {sub_buckets:12}]",
         nanoseconds.mean() / unit,
         nanoseconds.stdev() / unit,
         nanoseconds.max() as f64 / unit,
         nanoseconds.len(),
         nanoseconds.buckets(),
-    )
-    .expect(INFALLIBLE);
+    );
 }
-
-const INFALLIBLE: &str = "writing to a String cannot fail";
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const MILLISECONDS: f64 = 1e6;
 
     fn histogram(values: &[u64]) -> Histogram<u64> {
         let mut histogram = Histogram::new_with_bounds(1, 3_600_000_000_000, 3).unwrap();

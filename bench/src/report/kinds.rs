@@ -13,6 +13,7 @@ use crate::server::Values;
 use crate::statistics::{Estimate, Ratio};
 use crate::summary::{Metric, Summary};
 use crate::sweep::Knob;
+use crate::threshold::Basis;
 use crate::tune::{IdleMachine, Loss, Trial};
 
 /// The report of `run`.
@@ -22,11 +23,13 @@ pub struct RunReport {
     #[serde(flatten)]
     pub setting: Setting,
     /// The reason why the benchmark stopped early, if it did.
+    #[serde(rename = "partial")]
     pub partial: Option<String>,
     /// The target and all its rounds.
     #[serde(flatten)]
     pub row: Row,
     /// The run with the median throughput, or the last run if that is partial.
+    #[serde(rename = "figures")]
     pub figures: RunMetrics,
 }
 
@@ -63,6 +66,7 @@ pub struct CompareReport {
 pub struct Comparison {
     /// The reason why the comparison stopped early, if it did. The last pair may then be
     /// incomplete.
+    #[serde(rename = "partial")]
     pub partial: Option<String>,
     /// The first target.
     pub a: Row,
@@ -101,11 +105,13 @@ pub struct SweepReport {
     /// The experimental setup.
     #[serde(flatten)]
     pub setting: Setting,
-    /// The knobs that were varied.
-    pub knobs: Vec<KnobReport>,
+    /// The parameters that were swept.
+    #[serde(rename = "knobs")]
+    pub knobs: Vec<Knob>,
     /// The latency bound, if one was given.
     pub bound: Option<Bound>,
     /// The reason why the benchmark stopped early, if it did.
+    #[serde(rename = "partial")]
     pub partial: Option<String>,
     /// One row per point of the sweep, or per target.
     pub rows: Vec<Row>,
@@ -120,20 +126,8 @@ impl SweepReport {
             self.setting.load.pace == "open" && self.setting.load.offered_rate.is_none();
         self.bound.filter(|_| is_search && self.knobs.iter().all(|it| it.name != "rate"))
     }
-}
-
-/// A knob that was varied.
-#[derive(Clone, Debug, Serialize)]
-pub struct KnobReport {
-    /// The knob's name.
-    pub name: String,
-    /// The values that were measured.
-    pub values: Vec<String>,
-}
-
-impl KnobReport {
-    pub(crate) fn new(knob: &Knob) -> Self {
-        Self { name: knob.name.clone(), values: knob.values.clone() }
+    fn unmet_bound_message(&self) -> Option<String> {
+        self.bound.map(|bound| format!("no rate could be sustained within a {bound}"))
     }
 }
 
@@ -153,8 +147,10 @@ pub struct TuneReport {
     /// The acceptable data loss on power failure.
     pub loss: Loss,
     /// The required throughput in requests per second.
+    #[serde(rename = "need")]
     pub need: Option<f64>,
     /// Measurements of the idle machine.
+    #[serde(rename = "look")]
     pub look: IdleMachine,
     /// The load generator's throughput against a no-op server.
     pub generator_rate: Option<f64>,
@@ -189,6 +185,7 @@ pub struct ClusterReport {
     /// The results of loading the keys.
     pub preparation: Preparation,
     /// The measurement.
+    #[serde(rename = "figures")]
     pub figures: RunMetrics,
     /// The injected faults.
     pub events: Vec<InjectedFault>,
@@ -204,9 +201,8 @@ fn too_many_errors<'a>(
     setting: &Setting,
     rows: impl IntoIterator<Item = &'a Row>,
 ) -> Option<String> {
-    rows.into_iter()
-        .flat_map(|it| &it.runs)
-        .find_map(|it| it.too_many_errors(setting.load.errors_max))
+    let mut runs = rows.into_iter().flat_map(|it| &it.runs);
+    runs.find_map(|it| it.too_many_errors(setting.load.errors_max))
 }
 
 fn estimates(ratios: &Summary<Ratio>) -> Summary<Estimate> {
@@ -226,7 +222,7 @@ impl Report for RunReport {
         self.partial.clone().or_else(|| too_many_errors(&self.setting, [&self.row]))
     }
 
-    fn threshold_metrics(&self, _: bool) -> Summary<Estimate> {
+    fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {
         self.row.means
     }
 }
@@ -245,7 +241,7 @@ impl Report for CompareReport {
         partial.clone().or_else(|| too_many_errors(&self.setting, [a, b]))
     }
 
-    fn threshold_metrics(&self, _: bool) -> Summary<Estimate> {
+    fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {
         estimates(&self.comparison.ratios)
     }
 }
@@ -263,7 +259,7 @@ impl Report for BaselineReport {
         None
     }
 
-    fn threshold_metrics(&self, _: bool) -> Summary<Estimate> {
+    fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {
         estimates(&self.ratios)
     }
 }
@@ -278,27 +274,23 @@ impl Report for SweepReport {
     }
 
     fn failure(&self) -> Option<String> {
-        // A sweep tolerates a rejected knob value, but every named target must be measured.
+        // A sweep tolerates a rejected parameter value, but every named target must be measured.
         let refused =
             self.rows.iter().find_map(|it| it.refusal.clone()).filter(|_| self.knobs.is_empty());
         let errors =
             || too_many_errors(&self.setting, &self.rows).filter(|_| self.knee_bound().is_none());
         let has_none = self.best.is_empty()
             || (self.knobs.is_empty() && self.rows.iter().any(|it| !it.is_eligible(self.bound)));
-        let late = self
-            .bound
-            .filter(|_| has_none)
-            .map(|bound| format!("no rate could be sustained within a {bound}"));
-        self.partial.clone().or(refused).or_else(errors).or(late)
+        let unmet_bound = self.unmet_bound_message().filter(|_| has_none);
+        self.partial.clone().or(refused).or_else(errors).or(unmet_bound)
     }
 
-    fn threshold_metrics(&self, is_ratio: bool) -> Summary<Estimate> {
-        if is_ratio {
+    fn threshold_metrics(&self, basis: Basis) -> Summary<Estimate> {
+        if basis == Basis::Ratio {
             // Compare only throughput: the other metrics were measured at different rates.
-            let are_exact = self
-                .rows
-                .iter()
-                .all(|it| it.means_if_complete().rate.is_some() && !it.is_lower_bound());
+            let is_exact =
+                |row: &Row| row.means_if_complete().rate.is_some() && !row.is_lower_bound();
+            let are_exact = self.rows.iter().all(is_exact);
             let rate = rate_ratio(&self.rows, 0, 1).filter(|_| are_exact).map(|it| it.estimate);
             return Summary { rate, ..Summary::default() };
         }
@@ -317,19 +309,13 @@ impl Report for TuneReport {
     }
 
     fn failure(&self) -> Option<String> {
-        let late = self.finals.bound.filter(|_| self.chosen.is_none());
-        self.finals
-            .partial
-            .clone()
-            .or_else(|| late.map(|bound| format!("no rate could be sustained within a {bound}")))
+        let unmet_bound = self.finals.unmet_bound_message().filter(|_| self.chosen.is_none());
+        self.finals.partial.clone().or(unmet_bound)
     }
 
-    fn threshold_metrics(&self, _: bool) -> Summary<Estimate> {
-        self.finals
-            .best
-            .first()
-            .map(|it| self.finals.rows[*it].means_if_complete())
-            .unwrap_or_default()
+    fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {
+        let SweepReport { best, rows, .. } = &self.finals;
+        best.first().map(|&winner| rows[winner].means_if_complete()).unwrap_or_default()
     }
 }
 
@@ -343,13 +329,11 @@ impl Report for ClusterReport {
     }
 
     fn failure(&self) -> Option<String> {
-        self.figures
-            .partial
-            .clone()
-            .or_else(|| self.figures.too_many_errors(self.setting.load.errors_max))
+        let errors = || self.figures.too_many_errors(self.setting.load.errors_max);
+        self.figures.partial.clone().or_else(errors)
     }
 
-    fn threshold_metrics(&self, _: bool) -> Summary<Estimate> {
+    fn threshold_metrics(&self, _: Basis) -> Summary<Estimate> {
         Summary::new(|metric| metric.of(&self.figures).map(Estimate::single))
     }
 }

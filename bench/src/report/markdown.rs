@@ -8,8 +8,8 @@ pub(super) fn render(title: Option<&str>, page: &Page) -> String {
     let notes = page.notes.iter().filter(|it| it.kind != NoteKind::Information);
     parts.extend(notes.map(|it| format!("**{}**: {}", it.kind.name(), plain(&it.text))));
     for section in &page.sections {
-        if let Section::Table(found) = section {
-            parts.extend([format!("{}:", plain(&found.caption)), table(found)]);
+        if let Section::Table(table) = section {
+            parts.extend([format!("{}:", plain(&table.caption)), render_table(table)]);
         }
     }
     let facts = page.facts.iter().map(|(name, text)| format!("- {}: {}", plain(name), plain(text)));
@@ -18,27 +18,21 @@ pub(super) fn render(title: Option<&str>, page: &Page) -> String {
     parts.join("\n\n")
 }
 
-fn table(table: &Table) -> String {
+fn render_table(table: &Table) -> String {
     let line = |cells: &Vec<String>| {
         format!("| {} |", cells.iter().map(|it| plain(it)).collect::<Vec<_>>().join(" | "))
     };
     let rule = format!("| --- |{}", " ---: |".repeat(table.header.len().saturating_sub(1)));
-    [line(&table.header), rule]
-        .into_iter()
-        .chain(table.rows.iter().map(line))
-        .collect::<Vec<_>>()
-        .join("\n")
+    let mut lines = vec![line(&table.header), rule];
+    lines.extend(table.rows.iter().map(line));
+    lines.join("\n")
 }
 
-/// Escapes text for Markdown.
 fn plain(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     for character in text.chars() {
         match character {
-            '|' | '<' | '>' | '`' | '[' | ']' | '_' => {
-                plain.push('\\');
-                plain.push(character);
-            }
+            '|' | '<' | '>' | '`' | '[' | ']' | '_' => plain.extend(['\\', character]),
             _ if character.is_control() => plain.push(' '),
             _ => plain.push(character),
         }

@@ -2,6 +2,20 @@
 //!
 //! JSON field names include their unit. A value that could not be measured is `null`, never zero.
 
+/// Like `write!` for a `String`, where writing cannot fail.
+macro_rules! append {
+    ($out:expr, $($format:tt)*) => {
+        $out.push_str(&format!($($format)*))
+    };
+}
+
+/// Like `writeln!` for a `String`.
+macro_rules! append_line {
+    ($out:expr, $($format:tt)*) => {
+        $out.push_str(&(format!($($format)*) + "\n"))
+    };
+}
+
 mod csv;
 pub mod hgrm;
 pub mod html;
@@ -22,15 +36,14 @@ use serde::Serialize;
 
 use crate::drivers::Measurement;
 use crate::options::{CallStyle, MeasureOptions, TargetName};
-use crate::pace::{Arrivals, Pace};
+use crate::pace::Arrivals;
 use crate::proc::Machine;
 use crate::record::{Errors, Latencies, LatencySummary};
 use crate::timeline::TimelinePoint;
 use crate::workload::{Operation, Workload};
 
 pub use kinds::{
-    BaselineReport, ClusterReport, CompareReport, Comparison, KnobReport, RunReport, SweepReport,
-    TuneReport,
+    BaselineReport, ClusterReport, CompareReport, Comparison, RunReport, SweepReport, TuneReport,
 };
 pub use notes::Code;
 pub use publish::{Report, print, print_failure, publish, write_json};
@@ -63,12 +76,8 @@ impl Setting {
         options: &MeasureOptions,
         targets: &[TargetName],
     ) -> Result<Self, String> {
-        Ok(Self::observe(
-            command,
-            &options.workload.workload()?,
-            options,
-            &targets.iter().collect::<Vec<_>>(),
-        ))
+        let targets: Vec<&TargetName> = targets.iter().collect();
+        Ok(Self::observe(command, &options.workload.workload()?, options, &targets))
     }
 
     /// Describes a run that starts now on this machine.
@@ -179,7 +188,7 @@ pub struct LoadReport {
 }
 
 impl LoadReport {
-    /// Clears the parameter that `knob` varies between points.
+    /// Clears a parameter that varies between the points of a sweep.
     pub(crate) fn vary(&mut self, knob: &str) {
         match knob {
             "connections" => self.connections = None,
@@ -193,23 +202,20 @@ impl LoadReport {
 
     /// Marks the load as an open loop with a varying rate.
     pub(crate) fn search(&mut self) {
-        (self.pace, self.offered_rate) = ("open", None);
+        self.pace = "open";
+        self.offered_rate = None;
     }
 
     fn new(options: &MeasureOptions, targets: &[&TargetName]) -> Self {
-        let any = |is: fn(&TargetName) -> bool| targets.iter().any(|&it| is(it));
+        let any = |matches: fn(&TargetName) -> bool| targets.iter().any(|&it| matches(it));
         let is_called = any(|it| *it != TargetName::InCore);
-        let (pace, offered_rate, arrivals) = match options.pace() {
-            Pace::Closed => ("closed", None, None),
-            Pace::Open { rate, arrivals: Arrivals::Fixed } => ("open", Some(rate), Some("fixed")),
-            Pace::Open { rate, arrivals: Arrivals::Poisson } => {
-                ("open", Some(rate), Some("poisson"))
-            }
-        };
         Self {
-            pace,
-            offered_rate,
-            arrivals,
+            pace: if options.rate.is_some() { "open" } else { "closed" },
+            offered_rate: options.rate,
+            arrivals: options.rate.map(|_| match options.arrivals {
+                Arrivals::Fixed => "fixed",
+                Arrivals::Poisson => "poisson",
+            }),
             connections: any(|it| matches!(it, TargetName::Remote(_)))
                 .then(|| options.connections.max(options.threads)),
             pipeline: is_called.then_some(options.pipeline),
@@ -221,7 +227,7 @@ impl LoadReport {
             }),
             batch: any(|it| *it == TargetName::InCore).then_some(options.engine.batch),
             agents: options.agents.len(),
-            duration_seconds: options.requests.is_none().then_some(options.duration.as_secs_f64()),
+            duration_seconds: options.time_limit().map(|it| it.as_secs_f64()),
             warmup_seconds: options.warmup.as_secs_f64(),
             errors_max: options.errors_max,
         }
@@ -232,6 +238,7 @@ impl LoadReport {
 #[derive(Clone, Debug, Serialize)]
 pub struct RunMetrics {
     /// The reason why the measurement stopped early, if it did.
+    #[serde(rename = "partial")]
     pub partial: Option<String>,
     /// Duration of the measurement.
     pub seconds: f64,
@@ -242,8 +249,10 @@ pub struct RunMetrics {
     /// Throughput: successful replies per second that arrived within the measurement window.
     pub rate: Option<f64>,
     /// The latency at the bound's percentile, if a bound was given.
+    #[serde(rename = "bounded_us")]
     pub bounded_us: Option<f64>,
     /// Another target's external server that used CPU time during this measurement.
+    #[serde(rename = "rival")]
     pub rival: Option<Rival>,
     /// The error counts.
     pub errors: Errors,
@@ -343,7 +352,8 @@ impl RunMetrics {
         let replies = recorder.replies();
         let answered = replies.completed + replies.refused;
         let all = recorder.all();
-        let per = |amount: f64, of: f64| (of > 0.0).then(|| amount / of);
+        let per = |amount: f64, divisor: f64| (divisor > 0.0).then(|| amount / divisor);
+        let core_seconds = seconds * measurement.engine_cpus.len() as f64;
         Self {
             partial: partial.clone(),
             seconds,
@@ -378,10 +388,7 @@ impl RunMetrics {
                 starved_share: generator.starved_share,
             }),
             engine_cpus: measurement.engine_cpus.clone(),
-            rate_per_core: per(
-                replies.completed as f64,
-                seconds * measurement.engine_cpus.len() as f64,
-            ),
+            rate_per_core: per(replies.completed as f64, core_seconds),
             latency_stride: measurement.latency_stride,
             curve: all.curve(),
             curve_service: recorder.service.as_ref().map(|it| it.curve()).unwrap_or_default(),
@@ -405,29 +412,21 @@ impl RunMetrics {
         (found > share).then(|| {
             let first = self.errors.first_error_reply.as_ref();
             let first = first.map(|it| format!("; first error: {it}")).unwrap_or_default();
-            format!(
-                "{} of the requests failed, --errors-max is {}{first}",
-                units::percent(found),
-                units::percent(share)
-            )
+            let [found, limit] = [found, share].map(units::percent);
+            format!("{found} of the requests failed, --errors-max is {limit}{first}")
         })
     }
 }
 
 fn operations(measurement: &Measurement) -> Vec<OperationMetrics> {
-    let latencies = measurement.recorder.by_operation();
-    let named = latencies.filter_map(|(place, latencies)| {
+    let metrics = measurement.recorder.by_operation().filter_map(|(place, latencies)| {
         let operation = measurement.operation_names[place].clone();
-        Some(OperationMetrics {
-            operation,
-            latency: latencies.summary()?,
-            curve: latencies.curve(),
-        })
+        let latency = latencies.summary()?;
+        Some(OperationMetrics { operation, latency, curve: latencies.curve() })
     });
-    named.collect()
+    metrics.collect()
 }
 
-/// Merges the latency histograms of several runs.
 fn sum(runs: &[RunMetrics]) -> Latencies {
     let mut sum = Latencies::new();
     runs.iter().flat_map(|it| &it.latencies).for_each(|it| sum.add(it));

@@ -38,11 +38,13 @@ pub enum Code {
     Partial,
     TooManyErrors,
     MachineQuiet,
+    #[serde(rename = "machine_disturbed")]
     MachineDisturbed,
     Refused,
     Unsent,
     GeneratorLimit,
     FlatCurve,
+    #[serde(rename = "rival_busy")]
     RivalBusy,
     SharedCpus,
     MissingKeys,
@@ -50,6 +52,7 @@ pub enum Code {
     NoDisk,
     DebugBuild,
     ClosedLoop,
+    #[serde(rename = "keys_go_away")]
     KeysGoAway,
     OneMachine,
     InProcess,
@@ -106,11 +109,9 @@ pub(super) fn of(setting: &Setting, partial: Option<&String>, rows: &[&Row]) -> 
     let mut notes: Vec<Note> = partial.map(|it| Code::Partial.note(it)).into_iter().collect();
     let mut gathered: Vec<(Note, Vec<Place<'_>>)> = Vec::new();
     for row in rows {
-        notes.extend(
-            row.refusal
-                .iter()
-                .map(|why| Code::Refused.note(format!("{} was not measured: {why}", row.name))),
-        );
+        if let Some(reason) = &row.refusal {
+            notes.push(Code::Refused.note(format!("{} was not measured: {reason}", row.name)));
+        }
         for Finding { note, detail } in findings(setting, row) {
             match gathered.iter_mut().find(|it| it.0 == note) {
                 Some((_, places)) if places.iter().any(|it| it.0 == row.name) => {}
@@ -119,20 +120,19 @@ pub(super) fn of(setting: &Setting, partial: Option<&String>, rows: &[&Row]) -> 
             }
         }
     }
-    notes.extend(
-        gathered.into_iter().map(|(note, places)| Note {
-            text: with_places(note.text, &places, rows.len()),
-            ..note
-        }),
-    );
+    for (note, places) in gathered {
+        notes.push(Note { text: with_places(note.text, &places, rows.len()), ..note });
+    }
     notes.extend(machine(rows));
     if setting.load.pace == "closed" {
         notes.push(Code::ClosedLoop.note(
-            "A closed loop sends nothing while the target stalls, so its latencies understate stalls (coordinated omission). To measure latency, use --rate or `capacity`.",
+            "A closed loop sends nothing while the target stalls, so its latencies understate \
+             stalls (coordinated omission). To measure latency, use --rate or `capacity`.",
         ));
     }
     if cfg!(debug_assertions) {
-        let text = "This is a debug build: the load generator and any in-process engine are far slower than in a release build.";
+        let text = "This is a debug build: the load generator and any in-process engine are far \
+            slower than in a release build.";
         notes.push(Code::DebugBuild.note(text));
     }
     notes.sort_by_key(|it| it.kind);
@@ -143,10 +143,9 @@ pub(super) fn of(setting: &Setting, partial: Option<&String>, rows: &[&Row]) -> 
 /// server threads.
 fn machine(rows: &[&Row]) -> Option<Note> {
     let waited = |run: &RunMetrics| {
-        let of_server = run
-            .server
-            .as_ref()
-            .and_then(|it| Some(it.cpus_awaited? / (it.cpus_awaited? + it.cpus_busy?).max(1.0)));
+        let of_server = run.server.as_ref().and_then(|server| {
+            Some(server.cpus_awaited? / (server.cpus_awaited? + server.cpus_busy?).max(1.0))
+        });
         run.generator.iter().map(|it| it.starved_share).chain(of_server).reduce(f64::max)
     };
     let share = Spread::of(rows.iter().flat_map(|it| &it.runs).filter_map(waited))?.median;
@@ -180,7 +179,8 @@ fn with_places(text: String, places: &[Place<'_>], row_count: usize) -> String {
 fn findings(setting: &Setting, row: &Row) -> Vec<Finding> {
     let mut found = Vec::new();
     if row.is_lower_bound() {
-        let text = "The load generator was saturated, so the target may sustain more. To find out, add --threads on dedicated CPUs, or use --agent.";
+        let text = "The load generator was saturated, so the target may sustain more. To find out, \
+            add --threads on dedicated CPUs, or use --agent.";
         found.push(finding(Code::GeneratorLimit, text, None));
     }
     for run in &row.runs {
@@ -202,7 +202,8 @@ fn errors(setting: &Setting, run: &RunMetrics) -> impl Iterator<Item = Finding> 
         finding(Code::TooManyErrors, text, Some(detail))
     });
     let unsent = (run.errors.unsent > 0).then(|| {
-        let text = "Some requests were due but never sent because the target was overloaded. Their waiting time is included in the latencies.";
+        let text = "Some requests were due but never sent because the target was overloaded. Their \
+            waiting time is included in the latencies.";
         finding(Code::Unsent, text, Some(format!("{} requests", run.errors.unsent)))
     });
     failed.into_iter().chain(unsent)
@@ -212,21 +213,18 @@ fn errors(setting: &Setting, run: &RunMetrics) -> impl Iterator<Item = Finding> 
 fn generator(run: &RunMetrics) -> Option<Finding> {
     // Threads that call an in-process engine also do the engine's work, so they are expected to be
     // busy.
-    let generator = run
-        .generator
-        .as_ref()
-        .filter(|it| it.busy_share > BUSY_SHARE_MAX && run.engine_cpus.is_empty())?;
+    let busy_share = run.generator.as_ref()?.busy_share;
+    if busy_share <= BUSY_SHARE_MAX || !run.engine_cpus.is_empty() {
+        return None;
+    }
     let Some(delay) = &run.send_delay else {
-        let text = "The load threads were busy nearly all the time, so they may be the bottleneck rather than the target. \
-                    To find out, add --threads on dedicated CPUs.";
-        return Some(finding(
-            Code::GeneratorLimit,
-            text,
-            Some(format!("{:.0} % busy", generator.busy_share * 100.0)),
-        ));
+        let text = "The load threads were busy nearly all the time, so they may be the bottleneck \
+            rather than the target. To find out, add --threads on dedicated CPUs.";
+        let detail = format!("{:.0} % busy", busy_share * 100.0);
+        return Some(finding(Code::GeneratorLimit, text, Some(detail)));
     };
-    let text = "The load threads were saturated and sent requests late, which inflates the latencies. Add --threads on \
-                dedicated CPUs.";
+    let text = "The load threads were saturated and sent requests late, which inflates the \
+        latencies. Add --threads on dedicated CPUs.";
     let detail = format!("p90 send delay {}", time(delay.p90_us));
     (delay.p90_us > LATE_US_MAX).then(|| finding(Code::GeneratorLimit, text, Some(detail)))
 }
@@ -236,21 +234,17 @@ fn neighbours(setting: &Setting, run: &RunMetrics) -> Vec<Finding> {
     let mut found = Vec::new();
     if let Some(rival) = &run.rival {
         let text = format!(
-            "{} was not idle while another target was measured. Start it with --cmd, or stop it during the benchmark.",
+            "{} was not idle while another target was measured. Start it with --cmd, or stop it \
+             during the benchmark.",
             rival.name
         );
-        found.push(finding(
-            Code::RivalBusy,
-            &text,
-            Some(format!("it used {} CPUs", digits(rival.cpus_busy))),
-        ));
+        let detail = format!("it used {} CPUs", digits(rival.cpus_busy));
+        found.push(finding(Code::RivalBusy, &text, Some(detail)));
     }
     if !run.engine_cpus.is_empty() {
-        found.push(finding(
-            Code::InProcess,
-            "The engine ran in-process, so the results include no socket, protocol or network overhead.",
-            None,
-        ));
+        let text = "The engine ran in-process, so the results include no socket, protocol or \
+            network overhead.";
+        found.push(finding(Code::InProcess, text, None));
     }
     let server = run.server.as_ref().filter(|it| !it.includes_callers && setting.load.agents == 0);
     let Some((server, generator)) = server.zip(run.generator.as_ref()) else { return found };
@@ -260,16 +254,15 @@ fn neighbours(setting: &Setting, run: &RunMetrics) -> Vec<Finding> {
     if !shared.is_empty() {
         let text =
             "The load threads and the server were pinned to the same CPUs and competed for them.";
-        found.push(finding(
-            Code::SharedCpus,
-            text,
-            Some(format!("CPU {}", super::words::list(shared))),
-        ));
+        let detail = format!("CPU {}", super::words::list(shared));
+        found.push(finding(Code::SharedCpus, text, Some(detail)));
     } else if is_free && generator.threads as f64 + busy >= setting.machine.cpu_count as f64 {
-        let text = "The load threads and the server may have shared a CPU. Separate them with --client-cpus and --server-cpus.";
+        let text = "The load threads and the server may have shared a CPU. Separate them with \
+            --client-cpus and --server-cpus.";
         found.push(finding(Code::SharedCpus, text, None));
     }
-    let text = "Client and server ran on one machine: they shared its caches and memory, and there was no network between them.";
+    let text = "Client and server ran on one machine: they shared its caches and memory, and there \
+        was no network between them.";
     found.push(finding(Code::OneMachine, text, None));
     found
 }
@@ -278,31 +271,22 @@ fn missing(setting: &Setting, row: &Row, run: &RunMetrics) -> Option<Finding> {
     let workload = &setting.workload;
     // Custom commands on other data types miss until one of them has written the key.
     let is_unsure = |it: &super::OperationShare| it.operation == "del" || it.command.is_some();
-    let (code, text) = if workload.ttl_seconds.is_some()
+    let is_expected = workload.ttl_seconds.is_some()
         || workload.is_replayed
-        || workload.mix.iter().any(is_unsure)
-    {
-        (
-            Code::KeysGoAway,
-            "Some requests found no key because keys expire, are deleted or have not been written yet.",
-        )
+        || workload.mix.iter().any(is_unsure);
+    let code = if is_expected { Code::KeysGoAway } else { Code::MissingKeys };
+    let text = if is_expected {
+        "Some requests found no key because keys expire, are deleted or have not been written yet."
     } else if row.preparation.loading.is_some() {
-        (
-            Code::MissingKeys,
-            "Some requests found no key although all were loaded: the target has evicted or lost keys.",
-        )
+        "Some requests found no key although all were loaded: the target has evicted or lost keys."
     } else {
-        (
-            Code::MissingKeys,
-            "Some requests found no key, and a miss is cheaper than a hit. Was --load omitted?",
-        )
+        "Some requests found no key, and a miss is cheaper than a hit. Was --load omitted?"
     };
     let detail =
         format!("{} of requests", percent(run.missing_keys as f64 / run.requests.max(1) as f64));
     (run.missing_keys > 0).then(|| finding(code, text, Some(detail)))
 }
 
-/// Reports limits on the precision of the results.
 fn precision(run: &RunMetrics) -> impl Iterator<Item = Finding> {
     let sampled = (run.latency_stride > 1).then(|| {
         finding(Code::Sampled, &format!("One request in {} was timed.", run.latency_stride), None)
@@ -310,11 +294,13 @@ fn precision(run: &RunMetrics) -> impl Iterator<Item = Finding> {
     let cpu = match run.server.as_ref().map(|it| it.cpus_busy.unwrap_or(0.0) * run.seconds) {
         None if run.engine_cpus.is_empty() => Some(finding(
             Code::NoCpuTime,
-            "The server's CPU time was not measured: its process is not visible from here or has exited.",
+            "The server's CPU time was not measured: its process is not visible from here or has \
+             exited.",
             None,
         )),
         Some(..CPU_SECONDS_MIN) => {
-            let text = "The server used little CPU time, so the split into user and system time, which is counted in clock ticks, is coarse.";
+            let text = "The server used little CPU time, so the split into user and system time, \
+                which is counted in clock ticks, is coarse.";
             Some(finding(Code::CoarseCpuTime, text, None))
         }
         _ => None,

@@ -11,6 +11,7 @@ use super::{RunMetrics, csv, hgrm, markdown, sum, text};
 use crate::options::OutputOptions;
 use crate::statistics::Estimate;
 use crate::summary::Summary;
+use crate::threshold::Basis;
 
 /// The result of a command.
 pub trait Report: Serialize {
@@ -26,7 +27,7 @@ pub trait Report: Serialize {
 
     /// Returns the metrics against which `--fail-if` is evaluated. For a comparison, these are
     /// ratios.
-    fn threshold_metrics(&self, is_ratio: bool) -> Summary<Estimate>;
+    fn threshold_metrics(&self, basis: Basis) -> Summary<Estimate>;
 }
 
 /// The JSON form of a report, including its summary sentences and notes.
@@ -46,10 +47,6 @@ impl<'a, R: Report> JsonReport<'a, R> {
 
 /// Writes a report to the files named in `output`, and prints it on standard output unless JSON is
 /// written there instead.
-///
-/// # Errors
-///
-/// Fails if an output cannot be written.
 pub fn publish(output: &OutputOptions, report: &impl Report) -> io::Result<()> {
     let mut page = report.page();
     page.title = output.title.clone().unwrap_or(page.title);
@@ -67,41 +64,29 @@ pub fn publish(output: &OutputOptions, report: &impl Report) -> io::Result<()> {
     }
     let runs = report.runs();
     if let Some(path) = &output.csv {
-        csv::write(Path::new(path), &runs)
-            .map_err(|error| io::Error::other(format!("{path}: {error}")))?;
+        csv::write(Path::new(path), &runs).map_err(with_path(Path::new(path)))?;
     }
     if let Some(path) = &output.hgrm {
-        for (index, (_, of_target)) in runs.iter().enumerate() {
+        for (index, (_, target_runs)) in runs.iter().enumerate() {
             let side = match runs.len() {
                 1 => String::new(),
                 2 => ["a", "b"][index].to_owned(),
                 _ => (index + 1).to_string(),
             };
-            write(
-                &with_side(Path::new(path), &side),
-                &hgrm::text(sum(of_target).histogram(), hgrm::MICROSECONDS),
-            )?;
+            let contents = hgrm::text(sum(target_runs).histogram(), hgrm::MICROSECONDS);
+            write(&with_side(Path::new(path), &side), &contents)?;
         }
     }
     Ok(())
 }
 
 /// Writes `report` as JSON to a file, or to standard output if `path` is `-`.
-///
-/// # Errors
-///
-/// Fails if the output cannot be written.
 pub fn write_json(path: &str, report: &impl Serialize) -> io::Result<()> {
-    let mut text = serde_json::to_string_pretty(report)?;
-    text.push('\n');
+    let text = serde_json::to_string_pretty(report)? + "\n";
     if path == "-" { print(&text) } else { write(Path::new(path), &text) }
 }
 
-/// Writes to standard output.
-///
-/// # Errors
-///
-/// Fails if standard output is closed.
+/// Writes to standard output. Unlike `print!`, returns an error if it is closed.
 pub fn print(text: &str) -> io::Result<()> {
     io::stdout().lock().write_all(text.as_bytes())
 }
@@ -113,17 +98,19 @@ pub fn print_failure(failure: &str) {
 }
 
 fn write(path: &Path, text: &str) -> io::Result<()> {
-    let failed = |error| io::Error::other(format!("{}: {error}", path.display()));
-    fs::write(path, text).map_err(failed)
+    fs::write(path, text).map_err(with_path(path))
 }
 
 fn append(path: &Path, text: &str) -> io::Result<()> {
     let file = fs::OpenOptions::new().create(true).append(true).open(path);
-    let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
-    written.map_err(|error| io::Error::other(format!("{}: {error}", path.display())))
+    file.and_then(|mut file| file.write_all(text.as_bytes())).map_err(with_path(path))
 }
 
-/// Inserts `side` before the extension: `x.hgrm` becomes `x.a.hgrm` for side `a`.
+fn with_path(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::other(format!("{}: {error}", path.display()))
+}
+
+/// Inserts `suffix` before the extension: with `a`, `x.hgrm` becomes `x.a.hgrm`.
 fn with_side(path: &Path, side: &str) -> PathBuf {
     if side.is_empty() {
         return path.to_owned();

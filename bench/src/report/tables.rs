@@ -21,7 +21,6 @@ pub(super) fn table(
     Table { caption: caption.to_owned(), header, rows }
 }
 
-/// Returns the formatter for a metric.
 pub(super) fn format_of(metric: Metric) -> fn(f64) -> String {
     if metric == Metric::Rate { digits } else { time }
 }
@@ -34,17 +33,13 @@ pub(super) fn latencies(run: &RunMetrics) -> Table {
         [(all, run.latency.as_ref()), ("service", run.latency_service.as_ref())].into_iter();
     let summaries = summaries.chain(operations).chain([("send delay", run.send_delay.as_ref())]);
     let row = |(name, summary): (&str, Option<&LatencySummary>)| {
-        let it = summary?;
-        let times =
-            [it.mean_us, it.p50_us, it.p90_us, it.p99_us, it.p99_9_us, it.p99_99_us, it.max_us]
-                .map(time);
-        Some([name.to_owned(), count(it.count)].into_iter().chain(times).collect())
+        let LatencySummary { mean_us, p50_us, p90_us, p99_us, p99_9_us, p99_99_us, max_us, .. } =
+            *summary?;
+        let times = [mean_us, p50_us, p90_us, p99_us, p99_9_us, p99_99_us, max_us].map(time);
+        Some([name.to_owned(), count(summary?.count)].into_iter().chain(times).collect())
     };
-    table(
-        "Latency",
-        &["", "count", "mean", "p50", "p90", "p99", "p99.9", "p99.99", "max"],
-        summaries.filter_map(row),
-    )
+    let header = ["", "count", "mean", "p50", "p90", "p99", "p99.9", "p99.99", "max"];
+    table("Latency", &header, summaries.filter_map(row))
 }
 
 /// Builds a table that lists every run in `rows`.
@@ -53,18 +48,13 @@ pub(super) fn runs(rows: &[&Row]) -> Table {
         let metrics = Metric::ALL.map(|it| or_absent(it.of(run), format_of(it)));
         let busy =
             or_absent(run.generator.as_ref(), |it| format!("{:.0} %", it.busy_share * 100.0));
-        [name, or_absent(run.offered_rate, digits)]
-            .into_iter()
-            .chain(metrics)
-            .chain([busy, words::errors([run])])
-            .collect()
+        let offered = or_absent(run.offered_rate, digits);
+        [name, offered].into_iter().chain(metrics).chain([busy, words::errors([run])]).collect()
     };
     let all = rows.iter().flat_map(|row| {
         row.runs.iter().zip(1..).map(|(run, number)| cells(format!("{}, {number}", row.name), run))
     });
-    table(
-        "All runs",
-        &["run", "offered", "req/s", "p50", "p99", "p99.9", "CPU", "generator busy", "errors"],
-        all,
-    )
+    let header =
+        ["run", "offered", "req/s", "p50", "p99", "p99.9", "CPU", "generator busy", "errors"];
+    table("All runs", &header, all)
 }

@@ -1,4 +1,6 @@
-use std::time::Duration;
+//! Tests of report contents and of the JSON schema.
+
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
@@ -6,34 +8,23 @@ use super::html::NoteKind;
 use super::*;
 use crate::cluster::{InjectedFault, effects};
 use crate::drivers::{GeneratorCost, Idle, LoadMemory, Loading, Preparation, ServerCost};
-use crate::keys::Distribution;
+use crate::options::parse_measure;
 use crate::proc::CpuTime;
-use crate::record::Sample;
-use crate::record::{Recorder, RequestOutcome};
+use crate::record::{Recorder, RequestOutcome, Sample};
 use crate::rounds::Row;
 use crate::rounds::knee::{Bound, Outcome, Point, Reason};
 use crate::summary::Summary;
+use crate::sweep::Knob;
+use crate::threshold::Basis;
 use crate::timeline::Timeline;
-use crate::workload::{Mix, Sizes};
-use std::time::Instant;
+
+fn options() -> MeasureOptions {
+    let line = "--workload ycsb-a --keys 1000 --value-size 64 --duration 2s --errors-max 0";
+    parse_measure("resp://host:1", line)
+}
 
 fn workload() -> Workload {
-    Workload {
-        name: Some("ycsb-a"),
-        key_count: 1000,
-        key_sizes: Sizes::Fixed(16),
-        value_sizes: Sizes::Fixed(64),
-        is_distinct: false,
-        mix: Mix::of_reads(0.5),
-        commands: Vec::new(),
-        distribution: Distribution::Zipfian { theta: 0.99 },
-        scan_rows: (1, 100),
-        time_to_live: None,
-        seed: 1,
-        run_number: 0,
-        trace: None,
-        origin: None,
-    }
+    options().workload.workload().unwrap()
 }
 
 fn setting() -> Setting {
@@ -43,27 +34,9 @@ fn setting() -> Setting {
         kernel: "6.1".to_owned(),
         load_average: 0.5,
     };
-    Setting {
-        schema: SCHEMA,
-        command: "gridkv-bench run".to_owned(),
-        date: "2024-01-01T00:00:00Z".to_owned(),
-        machine,
-        workload: WorkloadReport::new(&workload()),
-        load: LoadReport {
-            pace: "closed",
-            offered_rate: None,
-            arrivals: None,
-            connections: Some(50),
-            pipeline: Some(1),
-            threads: Some(1),
-            calls: None,
-            batch: None,
-            agents: 0,
-            duration_seconds: Some(2.0),
-            warmup_seconds: 1.0,
-            errors_max: 0.0,
-        },
-    }
+    let target = TargetName::Remote("resp://host:1".to_owned());
+    let command = "gridkv-bench run".to_owned();
+    Setting { machine, ..Setting::of(command, &options(), &[target]).unwrap() }
 }
 
 pub(crate) fn measurement() -> Measurement {
@@ -229,10 +202,8 @@ fn assert_fields(report: &impl Report, file: &str) {
 fn every_note_code_is_documented() {
     for code in <Code as clap::ValueEnum>::value_variants() {
         let name = serde_json::to_value(code).unwrap();
-        assert!(
-            include_str!("../../README.md").contains(&format!("`{}`", name.as_str().unwrap())),
-            "{name}"
-        );
+        let quoted = format!("`{}`", name.as_str().unwrap());
+        assert!(include_str!("../../README.md").contains(&quoted), "{name}");
     }
 }
 
@@ -251,10 +222,8 @@ fn comparison_starts_with_its_verdict() {
     assert_eq!(higher, "GridKV achieves 1.15 times the throughput of Valkey (1.14 to 1.16).");
     // At 3.4 standard errors, this would be significant without the correction for multiple
     // metrics.
-    assert!(
-        first_line(&[1.02, 1.08, 1.05, 1.09, 1.02])
-            .starts_with("No significant difference in throughput between GridKV and Valkey")
-    );
+    let noisy = first_line(&[1.02, 1.08, 1.05, 1.09, 1.02]);
+    assert!(noisy.starts_with("No significant difference in throughput between GridKV and Valkey"));
     assert!(first_line(&[2.0]).ends_with("a single run may be noise."));
     assert_eq!(first_line(&[]), "GridKV and Valkey have no throughput results to compare.");
 }
@@ -267,7 +236,8 @@ fn run_begins_with_rate_and_errors() {
     assert!(text.starts_with(expected), "{text}");
     for line in [
         "\nfirst error   OOM\n",
-        "\nworkload      ycsb-a: 50 % get, 50 % set; 1,000 keys of 16 B, zipfian 0.99; values of 64 B; seed 1\n",
+        "\nworkload      ycsb-a: 50 % get, 50 % set; 1,000 keys of 16 B, zipfian 0.99; values of \
+         64 B; seed 1\n",
         "\n  get     80  40.5 us  40.0 us",
         "A closed loop sends nothing while the target stalls",
     ] {
@@ -325,20 +295,16 @@ fn capacity_begins_with_the_number() {
         report.page().answer,
         ["Valkey sustains 61,000 requests per second (58,600 to 63,500) within a p99 of 2.00 ms."]
     );
-    report.rows[0]
-        .searches
-        .iter_mut()
-        .flat_map(|it| &mut it.failing)
-        .for_each(|it| it.is_generator_late = true);
+    for search in &mut report.rows[0].searches {
+        search.failing.as_mut().unwrap().is_generator_late = true;
+    }
     assert!(report.page().answer[0].starts_with("Valkey sustains at least 61,000"));
     report.rows[0].rounds.push(Summary::default());
     assert!(report.page().answer[0].ends_with("and no rate passed in 1 of 4 rounds."));
-    assert_eq!(
-        report.threshold_metrics(false),
-        Summary::default(),
-        "no condition passes on the lucky rounds"
-    );
-    (report.rows[0].means, report.best) = (Summary::default(), Vec::new());
+    let metrics = report.threshold_metrics(Basis::Absolute);
+    assert_eq!(metrics, Summary::default(), "a failed round invalidates the means");
+    report.rows[0].means = Summary::default();
+    report.best.clear();
     assert!(report.page().answer[0].ends_with(
         "no rate within a p99 of 2.00 ms: even at 1,050 requests per second the latency is 9.00 ms."
     ));
@@ -357,16 +323,13 @@ fn knee_on_a_flat_curve_has_a_warning() {
 
 #[test]
 fn legend_names_percentiles_with_a_fixed_knob() {
-    let knob = |name: &str, values: &[&str]| KnobReport {
-        name: name.to_owned(),
-        values: values.iter().map(|it| (*it).to_owned()).collect(),
-    };
+    let knob = |text: &str| text.parse::<Knob>().unwrap();
     let point = |pipeline: &str| {
         let knobs = [("pipeline", pipeline), ("connections", "10")]
             .map(|it| (it.0.to_owned(), it.1.to_owned()));
         Row { knobs: knobs.into(), ..row(pipeline, &[5.0]) }
     };
-    let knobs = vec![knob("pipeline", &["1", "4"]), knob("connections", &["10"])];
+    let knobs = vec![knob("pipeline=1,4"), knob("connections=10")];
     let page =
         SweepReport { knobs, bound: None, rows: vec![point("1"), point("4")], ..capacity_report() }
             .page();
@@ -400,15 +363,10 @@ fn cluster_json_schema_is_stable() {
 
 /// Returns the codes of the report's machine notes and warnings.
 fn warnings(report: &impl Report) -> Vec<Code> {
-    let notes = report
-        .page()
-        .notes
-        .into_iter()
-        .filter(|it| [NoteKind::Machine, NoteKind::Warning].contains(&it.kind));
-    notes
-        .map(|it| it.code)
-        .filter(|it| ![Code::DebugBuild, Code::MachineQuiet].contains(it))
-        .collect()
+    let mut notes = report.page().notes;
+    notes.retain(|it| matches!(it.kind, NoteKind::Machine | NoteKind::Warning));
+    notes.retain(|it| !matches!(it.code, Code::DebugBuild | Code::MachineQuiet));
+    notes.iter().map(|it| it.code).collect()
 }
 
 #[test]

@@ -2,10 +2,7 @@
 
 use super::html::{NoteKind, Page, Section, Table};
 
-/// Width of the label column.
 const NAME_LEN: usize = 13;
-
-/// Maximum length of a line of text.
 const LINE_LEN: usize = 108;
 
 pub(super) fn render(page: &Page) -> String {
@@ -23,26 +20,24 @@ pub(super) fn render(page: &Page) -> String {
     }
     for section in &page.sections {
         match section {
-            Section::Table(table) => lines.extend(
-                [String::new(), format!("{}:", table.caption)].into_iter().chain(grid(table)),
-            ),
+            Section::Table(table) => {
+                lines.extend([String::new(), format!("{}:", table.caption)]);
+                lines.extend(grid(table));
+            }
             Section::Text(text) => lines.extend(wrap(text, LINE_LEN)),
             Section::Heading(_) | Section::Details(_) | Section::Plot(_) | Section::Forest(_) => {}
         }
     }
     lines.push(String::new());
-    let facts = page.facts.iter().map(|(name, text)| (name.as_str(), text));
-    lines.extend(
-        facts
-            .chain(remarks.iter().map(|it| ("note", &it.text)))
-            .flat_map(|(name, text)| named(name, text)),
-    );
+    lines.extend(page.facts.iter().flat_map(|(name, text)| named(name, text)));
+    lines.extend(remarks.iter().flat_map(|note| named("note", &note.text)));
     lines.push(format!("{:NAME_LEN$} {}", "command", page.command));
     lines.dedup_by(|a, b| a.is_empty() && b.is_empty());
     // Text from a server must not be able to inject terminal control sequences.
     lines.iter().map(|it| it.replace(char::is_control, "?") + "\n").collect()
 }
 
+/// Wraps `text` into a column to the right of its label.
 fn named(name: &str, text: &str) -> impl Iterator<Item = String> {
     let names = std::iter::once(name).chain(std::iter::repeat(""));
     names

@@ -39,21 +39,22 @@ pub(crate) fn time(micros: f64) -> String {
 }
 
 pub(crate) fn bytes(count: u64) -> String {
-    let units = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    let fitting = units.into_iter().find(|it| count >> it.1 > 0);
-    fitting.map_or_else(
-        || format!("{count} B"),
-        |(unit, bits)| format!("{} {unit}", digits(count as f64 / f64::from(1 << bits))),
-    )
+    for (unit, unit_bytes) in [("GiB", 1_u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)] {
+        if count >= unit_bytes {
+            return format!("{} {unit}", digits(count as f64 / unit_bytes as f64));
+        }
+    }
+    format!("{count} B")
 }
 
 /// Formats a fraction from 0 to 1 as a percentage without trailing zeros: `50 %`, `0.25 %`.
 pub(crate) fn percent(share: f64) -> String {
-    let text = digits(share * 100.0);
-    format!(
-        "{} %",
-        if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { &text }
-    )
+    format!("{} %", trim_zeros(&digits(share * 100.0)))
+}
+
+/// Strips trailing zeros from the fractional part of a number.
+pub(crate) fn trim_zeros(text: &str) -> &str {
+    if text.contains('.') { text.trim_end_matches('0').trim_end_matches('.') } else { text }
 }
 
 /// Formats a ratio: `0.75`, `1.15`, `12.3`.

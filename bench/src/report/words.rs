@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::units::{bytes, count, digits, or_absent, percent, time};
-use super::{KnobReport, OperationShare, RunMetrics, Setting, WorkloadReport};
+use super::{OperationShare, RunMetrics, Setting, WorkloadReport};
 use crate::drivers::Preparation;
 use crate::record::Errors;
 use crate::server::Values;
+use crate::sweep::Knob;
 
 /// The name and the value of a fact.
 pub(super) type Fact = (String, String);
@@ -21,7 +22,7 @@ pub(super) fn counted(number: usize, noun: &str) -> String {
 }
 
 /// Describes the workload, the load and the machine.
-pub(super) fn setting(setting: &Setting, knobs: &[KnobReport]) -> Vec<Fact> {
+pub(super) fn setting(setting: &Setting, knobs: &[Knob]) -> Vec<Fact> {
     let Setting { machine, workload, load, date, .. } = setting;
     let host = format!(
         "{}, {}, Linux {}, load average {} at {date}",
@@ -44,18 +45,16 @@ pub(super) fn setting(setting: &Setting, knobs: &[KnobReport]) -> Vec<Fact> {
         Some(format!("warm-up {} s", load.warmup_seconds)),
     ];
     let load = parts.into_iter().flatten().collect::<Vec<_>>().join(", ");
-    let origin = workload.origin.iter().map(|it| fact("derived from", it));
-    [fact("workload", describe_workload(workload, knobs))]
-        .into_iter()
-        .chain(origin)
-        .chain([fact("load", load), fact("host", host)])
-        .collect()
+    let mut facts = vec![fact("workload", describe_workload(workload, knobs))];
+    facts.extend(workload.origin.iter().map(|it| fact("derived from", it)));
+    facts.extend([fact("load", load), fact("host", host)]);
+    facts
 }
 
-fn describe_workload(workload: &WorkloadReport, knobs: &[KnobReport]) -> String {
-    let share = |it: &OperationShare| {
-        let command = it.command.as_ref().map(|text| format!(" ({text})")).unwrap_or_default();
-        format!("{} {}{command}", percent(it.share), it.operation)
+fn describe_workload(workload: &WorkloadReport, knobs: &[Knob]) -> String {
+    let share = |OperationShare { operation, command, share }: &OperationShare| {
+        let command = command.as_ref().map(|text| format!(" ({text})")).unwrap_or_default();
+        format!("{} {operation}{command}", percent(*share))
     };
     let name = workload.name.map(|it| format!("{it}: ")).unwrap_or_default();
     let is_fixed = |knob: &str| !workload.is_replayed && knobs.iter().all(|it| it.name != knob);
@@ -81,19 +80,16 @@ pub(super) fn target(
     preparation: &Preparation,
     run: Option<&RunMetrics>,
 ) -> Fact {
+    let Preparation { primaries, loading, .. } = preparation;
+    let loading = loading.as_ref();
+    let server = run.and_then(|it| it.server.as_ref());
+    let generator = run.and_then(|it| it.generator.as_ref());
     let parts = [
         Some(if name == address { name.to_owned() } else { format!("{name} at {address}") }),
-        preparation
-            .primaries
-            .map(|it| format!("a cluster of {it} primaries, with requests routed by slot")),
-        preparation
-            .loading
-            .as_ref()
-            .map(|it| format!("{} keys loaded in {}", count(it.keys), time(it.seconds * 1e6))),
-        run.and_then(|it| it.server.as_ref())
-            .map(|it| format!("process {}, {}", list(&it.process_ids), pinned(&it.pinned_cpus))),
-        run.and_then(|it| it.generator.as_ref())
-            .map(|it| format!("load {}", pinned(&it.pinned_cpus))),
+        primaries.map(|it| format!("a cluster of {it} primaries, with requests routed by slot")),
+        loading.map(|it| format!("{} keys loaded in {}", count(it.keys), time(it.seconds * 1e6))),
+        server.map(|it| format!("process {}, {}", list(&it.process_ids), pinned(&it.pinned_cpus))),
+        generator.map(|it| format!("load {}", pinned(&it.pinned_cpus))),
     ];
     fact("target", parts.into_iter().flatten().collect::<Vec<_>>().join("; "))
 }
@@ -109,20 +105,14 @@ pub(super) fn memory(preparation: &Preparation) -> Vec<Fact> {
         let [before, after, payload] =
             [memory.resident_bytes_before, memory.resident_bytes_after, memory.payload_bytes]
                 .map(bytes);
-        facts.push(fact(
-            "memory",
-            format!(
-                "resident {before} before loading, {after} after; payload {payload}, {overhead}"
-            ),
-        ));
+        let resident = format!("resident {before} before loading, {after} after");
+        facts.push(fact("memory", format!("{resident}; payload {payload}, {overhead}")));
     }
     if let Some(growth) = preparation.loading.as_ref().and_then(|it| it.growth.as_ref()) {
         let [max, p50, p99, p99_99] =
             [growth.max_us, growth.p50_us, growth.p99_us, growth.p99_99_us].map(time);
-        facts.push(fact(
-            "growth",
-            format!("longest single write {max}; p50 {p50}, p99 {p99}, p99.99 {p99_99}"),
-        ));
+        let text = format!("longest single write {max}; p50 {p50}, p99 {p99}, p99.99 {p99_99}");
+        facts.push(fact("growth", text));
     }
     if let Some(idle) = &preparation.idle_connections {
         let each = idle.bytes_per_connection.map_or_else(
@@ -139,26 +129,20 @@ pub(super) fn costs(run: &RunMetrics) -> Vec<Fact> {
     let mut facts =
         vec![fact("requests", format!("{} in {}", count(run.requests), time(run.seconds * 1e6)))];
     if let Some(rate) = run.rate_per_core {
-        facts.push(fact(
-            "engine",
-            format!("{} req/s per core, on CPU {}", digits(rate), list(&run.engine_cpus)),
-        ));
+        let text = format!("{} req/s per core, on CPU {}", digits(rate), list(&run.engine_cpus));
+        facts.push(fact("engine", text));
     }
     if let Some(server) = &run.server {
         let [all, user, system] =
             [server.cpu_us_per_request, server.user_us_per_request, server.system_us_per_request]
                 .map(|it| or_absent(it, time));
-        let text = format!(
-            "{all} per request (user {user}, system {system}), {} CPUs busy",
-            or_absent(server.cpus_busy, digits)
-        );
+        let busy = or_absent(server.cpus_busy, digits);
+        let text = format!("{all} per request (user {user}, system {system}), {busy} CPUs busy");
         facts.push(fact(if server.includes_callers { "process CPU" } else { "server CPU" }, text));
     }
-    facts.extend(
-        run.generator
-            .iter()
-            .map(|it| fact("generator", format!("{:.0} % busy", it.busy_share * 100.0))),
-    );
+    if let Some(generator) = &run.generator {
+        facts.push(fact("generator", format!("{:.0} % busy", generator.busy_share * 100.0)));
+    }
     facts
 }
 
@@ -177,7 +161,7 @@ pub(super) fn errors<'a>(runs: impl IntoIterator<Item = &'a RunMetrics>) -> Stri
     if found.is_empty() { "none".to_owned() } else { found.join(", ") }
 }
 
-/// Formats knob values, such as `pipeline=8 threads=2`.
+/// Formats parameter values, such as `pipeline=8 threads=2`.
 pub(crate) fn knobs(values: &Values) -> String {
     values.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ")
 }

@@ -18,6 +18,7 @@ use crate::report::RunMetrics;
 use crate::server::Values;
 use crate::statistics::{Estimate, Ratio, Verdict};
 use crate::summary::{Metric, Summary};
+use crate::workload::INVERSE_GOLDEN_RATIO;
 
 /// The first search starts at this fraction of the closed-loop throughput, with the following
 /// relative uncertainty.
@@ -36,18 +37,12 @@ const AWAKE_SHARE_MAX: f64 = 0.95;
 
 /// A source of measurements.
 pub trait Measure {
-    /// Measures a contender once, in an open loop if `rate` is given.
+    /// Measures a contender once. `rate` forces an open loop at that rate.
     ///
     /// # Errors
     ///
-    /// Returns a message if the contender cannot be measured.
+    /// Fails if the target cannot be started or reached. A later failure yields a partial result.
     fn measure(&mut self, contender: usize, rate: Option<f64>) -> Result<RunMetrics, String>;
-}
-
-impl Measure for Arena {
-    fn measure(&mut self, contender: usize, rate: Option<f64>) -> Result<RunMetrics, String> {
-        Self::measure(self, contender, rate)
-    }
 }
 
 /// The measurement procedure that is applied to a contender in each round.
@@ -71,18 +66,20 @@ pub struct Search {
 /// The results of one contender.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Row {
-    /// The contender's index in the [`Arena`].
+    /// The contender's index for [`Measure::measure`].
     #[serde(skip)]
     pub contender: usize,
     /// The display name.
     pub name: String,
-    /// The knob values.
+    /// The parameter values.
+    #[serde(rename = "knobs")]
     pub knobs: Values,
     /// The target's address.
     pub target: String,
     /// The results of the preparation phase.
     pub preparation: Preparation,
     /// The reason why the contender could not be measured at all, if any.
+    #[serde(rename = "refusal")]
     pub refusal: Option<String>,
     /// The results of each round. For a search, these are the results at the saturation point, or
     /// empty if no rate passed.
@@ -103,19 +100,20 @@ impl Row {
         Self { contender, ..Self::default() }
     }
 
-    /// Copies the contender's name, address, preparation and knobs from the arena.
-    pub fn describe(&mut self, arena: &Arena) {
-        let entry = arena.entry(self.contender).cloned().unwrap_or_default();
-        (self.name, self.target, self.preparation) =
-            (arena.name(self.contender), entry.target, entry.preparation);
+    pub(crate) fn describe(&mut self, arena: &Arena) {
+        let state = arena.entry(self.contender).cloned().unwrap_or_default();
+        self.name = arena.name(self.contender);
+        self.target = state.target;
+        self.preparation = state.preparation;
         self.knobs = arena.contender(self.contender).knobs.clone();
     }
 
     /// Returns true if most searches were limited by the generator rather than by the contender.
     #[must_use]
     pub fn is_lower_bound(&self) -> bool {
-        let is_open = |it: &&Outcome| it.failing.as_ref().is_none_or(|it| it.is_generator_late);
-        self.searches.iter().filter(is_open).count() * 2 > self.searches.len()
+        let limits = self.searches.iter().map(|search| search.failing.as_ref());
+        let inconclusive = limits.filter(|point| point.is_none_or(|it| it.is_generator_late));
+        inconclusive.count() * 2 > self.searches.len()
     }
 
     /// Returns the means, or an empty summary if any round has no throughput result, because the
@@ -170,8 +168,7 @@ impl Row {
         let mut metrics = measure.measure(self.contender, rate)?;
         metrics.bounded_us =
             bound.and_then(|it| metrics.latencies.as_ref()?.percentile_us(it.percentile));
-        // Drop the histogram: a search makes hundreds of runs, and each histogram takes about 250
-        // KB.
+        // A search makes hundreds of runs, and each histogram takes about 250 KB.
         if rate.is_some() {
             metrics.latencies = None;
         }
@@ -190,24 +187,21 @@ impl Row {
             (Some(known), _) => {
                 // Vary the initial rate between rounds. Otherwise every round would find the same
                 // rate, and the confidence interval would be misleadingly narrow.
-                let shift = (self.rounds.len() as f64 * 0.618).fract() - 0.5;
+                let shift = (self.rounds.len() as f64 * INVERSE_GOLDEN_RATIO).fract() - 0.5;
                 (known.mean * (1.0 + search.precision).powf(shift), search.precision)
             }
             (None, _) if self.rounds.len() >= FAILED_SEARCHES_MAX => return Ok(Summary::default()),
             (None, Some(start)) => (start, 1.0),
             (None, None) => {
                 let closed = self.run(measure, None, None)?;
-                let refusal = || {
+                let throughput = closed.rate.filter(|it| *it > 0.0).ok_or_else(|| {
                     closed.too_many_errors(0.0).unwrap_or_else(|| "no request completed".to_owned())
-                };
-                (
-                    closed.rate.filter(|it| *it > 0.0).ok_or_else(refusal)? * START_SHARE,
-                    START_UNCERTAINTY,
-                )
+                })?;
+                (throughput * START_SHARE, START_UNCERTAINTY)
             }
         };
-        let (mut knee, first) =
-            (Knee::new(bound, start, uncertainty, search.precision), self.runs.len());
+        let mut knee = Knee::new(bound, start, uncertainty, search.precision);
+        let first = self.runs.len();
         while let Some(rate) = knee.next() {
             knee.on_point(point(rate, self.run(measure, Some(rate), Some(bound))?, bound));
         }
@@ -222,11 +216,11 @@ impl Row {
 }
 
 /// Measures each row once, starting with row `first`. A row that cannot be measured at all is
-/// marked as refused and skipped from then on.
+/// skipped from then on.
 ///
 /// # Errors
 ///
-/// Returns a message if a row fails after an earlier run, all rows are refused, or the benchmark is
+/// Returns a message if a row fails after an earlier run, all rows are skipped, or the benchmark is
 /// interrupted. The rows keep their results so far.
 pub fn run_round(
     measure: &mut impl Measure,
@@ -234,18 +228,21 @@ pub fn run_round(
     first: usize,
     procedure: Procedure,
 ) -> Result<(), String> {
-    for index in (0..rows.len()).map(|it| (first + it) % rows.len()).collect::<Vec<_>>() {
+    for offset in 0..rows.len() {
+        let index = (first + offset) % rows.len();
         let row = &mut *rows[index];
         if row.refusal.is_some() {
             continue;
         }
         match row.measure_round(measure, procedure) {
-            Err(why) if row.runs.is_empty() && !interrupt::is_set() => row.refusal = Some(why),
+            Err(reason) if row.runs.is_empty() && !interrupt::is_set() => {
+                row.refusal = Some(reason)
+            }
             ended => ended?,
         }
     }
     match rows.first().and_then(|it| it.refusal.clone()) {
-        Some(why) if rows.iter().all(|it| it.refusal.is_some()) => Err(why),
+        Some(reason) if rows.iter().all(|it| it.refusal.is_some()) => Err(reason),
         _ => Ok(()),
     }
 }
@@ -278,13 +275,12 @@ pub fn best(rows: &[Row], bound: Option<Bound>) -> Vec<usize> {
         |index: usize, metric| rows[index].means.get(metric).map_or(f64::INFINITY, |it| it.mean);
     let mut eligible: Vec<usize> =
         (0..rows.len()).filter(|it| rows[*it].is_eligible(bound)).collect();
-    let Some(&leader) =
-        eligible.iter().max_by(|a, b| mean(**a, Metric::Rate).total_cmp(&mean(**b, Metric::Rate)))
-    else {
-        return eligible;
-    };
-    eligible
-        .retain(|it| rate_ratio(rows, *it, leader).is_none_or(|it| it.verdict != Verdict::Lower));
+    let rate = |index: &usize| mean(*index, Metric::Rate);
+    let fastest = eligible.iter().copied().max_by(|a, b| rate(a).total_cmp(&rate(b)));
+    let Some(fastest) = fastest else { return Vec::new() };
+    eligible.retain(|&row| {
+        rate_ratio(rows, row, fastest).is_none_or(|it| it.verdict != Verdict::Lower)
+    });
     eligible.sort_by(|a, b| mean(*a, Metric::Cpu).total_cmp(&mean(*b, Metric::Cpu)));
     eligible
 }
@@ -301,10 +297,8 @@ fn point(offered: f64, metrics: &RunMetrics, bound: Bound) -> Point {
     let errors = &metrics.errors;
     // A load thread that is never idle and whose p90 send delay exceeds half the bound is either
     // too slow or starved of CPU.
-    let is_awake = metrics
-        .generator
-        .as_ref()
-        .is_some_and(|it| it.busy_share + it.starved_share > AWAKE_SHARE_MAX);
+    let generator = metrics.generator.as_ref();
+    let is_awake = generator.is_some_and(|it| it.busy_share + it.starved_share > AWAKE_SHARE_MAX);
     let is_late = metrics.send_delay.as_ref().is_some_and(|it| it.p90_us > bound.latency_us / 2.0);
     // Threads that call an in-process engine busy-wait for it, so they always look busy.
     let is_separate = metrics.server.as_ref().is_none_or(|it| !it.includes_callers);

@@ -11,6 +11,8 @@ use crate::report::tests::measurement;
 use crate::workload::Operation;
 
 const BOUND: Bound = Bound { percentile: 99.0, latency_us: 2000.0 };
+const SEARCH: Procedure =
+    Procedure { bound: Some(BOUND), search: Some(Search { start: None, precision: 0.05 }) };
 
 #[derive(Clone, Copy)]
 struct Server {
@@ -37,20 +39,12 @@ impl Model {
         let metrics = |micros| {
             let mut recorder = Recorder::default();
             recorder.record(Operation::Get, Duration::from_micros(micros), RequestOutcome::Done);
-            RunMetrics::new(&Measurement {
-                recorder,
-                window: Duration::from_secs(1),
-                ..measurement()
-            })
+            let window = Duration::from_secs(1);
+            RunMetrics::new(&Measurement { recorder, window, ..measurement() })
         };
         let metrics = servers.iter().map(|it| [it.latency_us, 1_000_000].map(metrics)).collect();
-        Self {
-            servers: servers.to_vec(),
-            noise,
-            rng: Rng::with_seed(1),
-            order: Vec::new(),
-            metrics,
-        }
+        let rng = Rng::with_seed(1);
+        Self { servers: servers.to_vec(), noise, rng, order: Vec::new(), metrics }
     }
 
     fn rows(&mut self, round_count: usize, procedure: Procedure) -> Vec<Row> {
@@ -69,8 +63,8 @@ impl Measure for Model {
         let capacity = server.capacity * (1.0 - self.noise * self.rng.f64());
         let mut metrics =
             self.metrics[contender][usize::from(rate.is_some_and(|it| it > capacity))].clone();
-        (metrics.offered_rate, metrics.rate) =
-            (rate, Some(rate.map_or(capacity, |it| it.min(capacity))));
+        metrics.offered_rate = rate;
+        metrics.rate = Some(rate.map_or(capacity, |it| it.min(capacity)));
         metrics.server.as_mut().unwrap().cpu_us_per_request = Some(server.cpu_us);
         if capacity > 0.0 { Ok(metrics) } else { Err("refused".to_owned()) }
     }
@@ -111,10 +105,8 @@ fn best_meets_the_bound_and_is_cheapest() {
 
 #[test]
 fn knee_interval_contains_the_true_capacity() {
-    let procedure =
-        Procedure { bound: Some(BOUND), search: Some(Search { start: None, precision: 0.05 }) };
     let mut model = Model::new(&[USUAL, Server { latency_us: 3_000, ..USUAL }], 0.0);
-    let rows = model.rows(5, procedure);
+    let rows = model.rows(5, SEARCH);
     let (low, high) = rows[0].means.rate.unwrap().interval().unwrap();
     assert!(low < USUAL.capacity && USUAL.capacity < high && high / low < 1.15, "{low} to {high}");
     assert!(rows[0].runs.len() < 30, "later searches begin near the knee: {}", rows[0].runs.len());
@@ -123,11 +115,9 @@ fn knee_interval_contains_the_true_capacity() {
 
 #[test]
 fn knee_repeats_on_a_noisy_machine() {
-    let procedure =
-        Procedure { bound: Some(BOUND), search: Some(Search { start: None, precision: 0.05 }) };
     let mut model = Model::new(&[USUAL], 0.2);
     for _ in 0..20 {
-        let knee = model.rows(5, procedure)[0].means.rate.unwrap().mean;
+        let knee = model.rows(5, SEARCH)[0].means.rate.unwrap().mean;
         assert!((42_000.0..48_500.0).contains(&knee), "{knee}");
     }
 }

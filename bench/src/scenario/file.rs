@@ -58,7 +58,7 @@ pub(super) enum Action {
     Until,
     /// Starts a background process.
     Start,
-    /// Starts a cluster, given the options of the `cluster` subcommand, and waits until it is ready.
+    /// Starts a cluster with the options of the `cluster` subcommand, and waits until it is ready.
     Cluster,
     /// Waits for a background process to exit.
     Wait,
@@ -78,7 +78,7 @@ impl Scenario {
         for list in matrices.filter_map(|it| it.get_mut(name)) {
             let select = |word: &str| {
                 let table =
-                    list.iter().find(|it| it.get("name").is_some_and(|it| plain(it) == word));
+                    list.iter().find(|item| item.get("name").is_some_and(|it| plain(it) == word));
                 table.cloned().unwrap_or_else(|| word.into())
             };
             *list = text.split(',').map(select).collect();
@@ -92,7 +92,7 @@ impl Scenario {
 pub(super) fn define(values: &mut Values, name: &str, value: &Value) {
     match value {
         Value::Table(table) => {
-            table.iter().for_each(|(key, it)| define(values, &format!("{name}.{key}"), it));
+            table.iter().for_each(|(key, item)| define(values, &format!("{name}.{key}"), item));
         }
         _ => drop(values.insert(name.to_owned(), plain(value))),
     }

@@ -5,8 +5,8 @@
 //!
 //! - Nothing starts until all selected steps have been expanded and their `gridkv-bench` arguments
 //!   parsed, so that a typo does not fail a run after half an hour.
-//! - Every child is a [`Process`] or belongs to [`Nodes`], and is therefore stopped when its section
-//!   ends for any reason.
+//! - Every child is a [`Process`] or belongs to a [`Nodes`], and is therefore stopped when
+//!   its section ends for any reason.
 
 mod file;
 
@@ -32,7 +32,7 @@ const UNTIL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Checks and runs a scenario. A failed step ends its section, unless it is a titled `bench` step.
 /// The remaining sections still run.
 pub(crate) fn run(options: &ScenarioOptions) -> Result<(), String> {
-    let in_file = |why| format!("{}: {why}", options.file.display());
+    let in_file = |reason| format!("{}: {reason}", options.file.display());
     let scenario = load(options).map_err(in_file)?;
     let runs = plan(&scenario, options).map_err(in_file)?;
     for (section, values) in &runs {
@@ -48,8 +48,8 @@ pub(crate) fn run(options: &ScenarioOptions) -> Result<(), String> {
     for (section, values) in &runs {
         let mut runner = Runner::new(options, Mode::Run, values)?;
         let result = runner.run(section);
-        interrupt::reason().map_or(Ok(()), Err)?;
-        result.unwrap_or_else(|why| runner.record_failure(&why));
+        interrupt::check()?;
+        result.unwrap_or_else(|reason| runner.record_failure(&reason));
         failure_count += runner.failure_count;
     }
     match failure_count {
@@ -126,7 +126,8 @@ impl<'a> Runner<'a> {
 
     fn run(&mut self, section: &Section) -> Result<(), String> {
         for (index, step) in section.steps.iter().enumerate() {
-            let in_step = |why| format!("section `{}`, step {}: {why}", section.name, index + 1);
+            let in_step =
+                |reason| format!("section `{}`, step {}: {reason}", section.name, index + 1);
             for combination in combinations(&step.matrix).map_err(in_step)? {
                 let values = self.values.clone().into_iter().chain(combination).collect();
                 self.run_step(step, &values).map_err(in_step)?;
@@ -140,9 +141,10 @@ impl<'a> Runner<'a> {
             return Err("expected exactly one of bench, shell, until, start, cluster, wait, kill"
                 .to_owned());
         };
-        let optional = |it: &Option<String>| it.as_ref().map(|it| expand(it, values)).transpose();
-        let (line, title, name) =
-            (expand(line, values)?, optional(&step.title)?, optional(&step.name)?);
+        let optional = |field: &Option<String>| field.as_ref().map(|it| expand(it, values));
+        let line = expand(line, values)?;
+        let title = optional(&step.title).transpose()?;
+        let name = optional(&step.name).transpose()?;
         if self.options.dry_run {
             report::print(&format!("{action:?}: {}\n", mask_url_passwords(&line))).map_err(text)?;
         }
@@ -157,9 +159,10 @@ impl<'a> Runner<'a> {
             Action::Start => return self.start(&name()?, &line),
             Action::Cluster => return self.start_cluster(&name()?, &line),
             Action::Kill => {
-                return self.take_process(&line).map(|it| {
-                    it.into_iter().for_each(|mut process| process.send(Signal::KILL));
-                });
+                if let Some(mut process) = self.take_process(&line)? {
+                    process.send(Signal::KILL);
+                }
+                return Ok(());
             }
         };
         let Some(mut process) = process else { return Ok(()) };
@@ -199,10 +202,8 @@ impl<'a> Runner<'a> {
     }
 
     fn start_cluster(&mut self, name: &str, line: &str) -> Result<(), String> {
-        let Command::Cluster(mut options) = parse("gridkv-bench", &format!("cluster {line}"))?.1
-        else {
-            unreachable!("the subcommand is `cluster`");
-        };
+        let (_, command) = parse("gridkv-bench", &format!("cluster {line}"))?;
+        let Command::Cluster(mut options) = command else { unreachable!("parsed as `cluster`") };
         options.server.dir.get_or_insert_with(|| self.directory.path().to_owned());
         let mut hosts = vec!["127.0.0.1".to_owned(); options.nodes.into()];
         if self.mode == Mode::Run {
@@ -216,7 +217,7 @@ impl<'a> Runner<'a> {
 
     fn until(&mut self, argv: &[String], title: Option<&str>) -> Result<(), String> {
         let began_at = Instant::now();
-        while let Some(Err(why)) = self.spawn(argv)?.map(|mut it| wait(&mut it)) {
+        while let Some(Err(reason)) = self.spawn(argv)?.map(|mut it| wait(&mut it)) {
             // A server that has crashed will never meet the condition.
             for process in self.processes.values_mut().flatten() {
                 if process.status().is_some() {
@@ -224,7 +225,7 @@ impl<'a> Runner<'a> {
                 }
             }
             if interrupt::is_set() || began_at.elapsed() > UNTIL_TIMEOUT {
-                return Err(format!("gave up after {:.0?}: {why}", began_at.elapsed()));
+                return Err(format!("gave up after {:.0?}: {reason}", began_at.elapsed()));
             }
         }
         self.print(title, &format!("{:.2?}\n\n", began_at.elapsed()))
@@ -270,7 +271,7 @@ fn parse(program: &str, line: &str) -> Result<(Vec<String>, Command), String> {
 /// Waits for a process to exit. Fails if its status is not zero, or on a signal.
 fn wait(process: &mut Process) -> Result<(), String> {
     loop {
-        interrupt::reason().map_or(Ok(()), Err)?;
+        interrupt::check()?;
         match process.status() {
             None => thread::sleep(POLL_INTERVAL),
             Some(status) if status.success() => return Ok(()),

@@ -26,11 +26,7 @@ static OWN: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
 
 /// Makes this process a child subreaper, so that it inherits orphaned descendants. From then on,
 /// every child must be started as a [`Process`](super::Process).
-///
-/// # Errors
-///
-/// Fails if `prctl` does.
-pub fn adopt() -> io::Result<()> {
+pub(crate) fn adopt() -> io::Result<()> {
     set_child_subreaper(Some(rustix::process::getpid()))?;
     IS_ADOPTING.store(true, Ordering::Relaxed);
     Ok(())

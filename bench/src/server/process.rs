@@ -14,10 +14,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process_group};
-use rustix::thread::{CpuSet, sched_setaffinity};
 
 use super::{Error, orphans};
 use crate::options::{join, mask_argument_passwords};
+use crate::proc::pin_thread;
 
 /// How long to wait for a graceful shutdown.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,13 +27,13 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Number of output lines that an error message quotes.
+/// Limits on the output that an error message quotes.
 const QUOTED_LINES: usize = 3;
 const QUOTED_BYTES: u64 = 1000;
 
 /// A running or exited process. Dropping it stops the process and waits for it to exit.
 #[derive(Debug)]
-pub struct Process {
+pub(crate) struct Process {
     command: String,
     child: Child,
     group: Pid,
@@ -47,22 +47,22 @@ pub struct Process {
 impl Process {
     /// Runs the command `argv`, pinned to `cpus` unless that is empty, and redirects its output to
     /// the file `output`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the process cannot be started. Nothing is left running.
-    pub fn start(argv: &[String], output: PathBuf, cpus: &BTreeSet<usize>) -> Result<Self, Error> {
+    pub(crate) fn start(
+        argv: &[String],
+        output: PathBuf,
+        cpus: &BTreeSet<usize>,
+    ) -> Result<Self, Error> {
         let command = join(&mask_argument_passwords(argv));
         let prepare = |source| Error::Prepare { context: output.display().to_string(), source };
         let out = File::create(&output).map_err(prepare)?;
-        let error = out.try_clone().map_err(prepare)?;
+        let stderr = out.try_clone().map_err(prepare)?;
         let mut process = Command::new(&argv[0]);
         process.args(&argv[1..]).process_group(0);
-        process.stdin(Stdio::null()).stdout(out).stderr(error);
+        process.stdin(Stdio::null()).stdout(out).stderr(stderr);
         // A process inherits the CPU affinity of the thread that spawns it.
         let spawned = thread::scope(|scope| {
             let start = || {
-                pin(cpus)?;
+                pin_thread(cpus).map_err(|it| io::Error::other(format!("--server-cpus: {it}")))?;
                 process.spawn()
             };
             scope.spawn(start).join().expect("the thread does not panic")
@@ -74,34 +74,35 @@ impl Process {
     }
 
     /// Returns the command line, with passwords masked.
-    #[must_use]
-    pub fn command(&self) -> &str {
+    pub(crate) fn command(&self) -> &str {
         &self.command
     }
 
-    /// Returns the process ID.
-    #[must_use]
-    pub fn id(&self) -> u32 {
+    pub(crate) fn id(&self) -> u32 {
         self.child.id()
     }
 
     /// Returns the process's output so far.
-    #[must_use]
-    pub fn output(&self) -> String {
+    pub(crate) fn output(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.output).unwrap_or_default()).into_owned()
     }
 
     /// Returns the exit status if the process has exited.
-    pub fn status(&mut self) -> Option<ExitStatus> {
+    pub(crate) fn status(&mut self) -> Option<ExitStatus> {
         if self.status.is_none() {
             self.status = self.child.try_wait().ok().flatten();
         }
         self.status
     }
 
+    /// Fails with the exit status and the last output if the process has exited.
+    pub(crate) fn check_running(&mut self) -> Result<(), Error> {
+        let Some(status) = self.status() else { return Ok(()) };
+        Err(Error::Exited { command: self.command.clone(), status, output: self.output_tail() })
+    }
+
     /// Returns the last lines of the process's output, joined into one line.
-    #[must_use]
-    pub fn output_tail(&self) -> String {
+    pub(crate) fn output_tail(&self) -> String {
         match tail(&self.output) {
             Ok(text) if !text.is_empty() => format!("last output: {text}"),
             _ => "no output".to_owned(),
@@ -109,39 +110,31 @@ impl Process {
     }
 
     /// Sends a signal to the process group.
-    pub fn send(&mut self, signal: Signal) {
-        self.signal(signal);
+    pub(crate) fn send(&mut self, signal: Signal) {
+        if !self.has_exited() {
+            // This fails harmlessly if the last process has just exited.
+            let _ = kill_process_group(self.group, signal);
+        }
     }
 
     /// Sends `SIGTERM` to the process group once, without waiting.
-    pub fn request_stop(&mut self) {
+    pub(crate) fn request_stop(&mut self) {
         if !self.is_stopping {
             self.is_stopping = true;
-            self.signal(Signal::TERM);
+            self.send(Signal::TERM);
             // The process may be suspended.
-            self.signal(Signal::CONT);
+            self.send(Signal::CONT);
         }
     }
 
     /// Stops the process group with `SIGTERM`, followed by `SIGKILL` after a timeout.
-    pub fn stop(&mut self) {
-        self.stop_within(STOP_TIMEOUT);
-    }
-
     fn stop_within(&mut self, timeout: Duration) {
         self.request_stop();
         if !self.await_exit(timeout) {
-            self.signal(Signal::KILL);
+            self.send(Signal::KILL);
             // A process that survives `SIGKILL` is stuck in the kernel, so waiting longer would not
             // help.
             self.await_exit(KILL_TIMEOUT);
-        }
-    }
-
-    fn signal(&mut self, signal: Signal) {
-        if !self.has_exited() {
-            // This fails harmlessly if the last process has just exited.
-            let _ = kill_process_group(self.group, signal);
         }
     }
 
@@ -165,19 +158,9 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        self.stop();
+        self.stop_within(STOP_TIMEOUT);
         orphans::release(self.group);
     }
-}
-
-fn pin(cpus: &BTreeSet<usize>) -> io::Result<()> {
-    if cpus.is_empty() {
-        return Ok(());
-    }
-    let mut set = CpuSet::new();
-    cpus.iter().filter(|&&it| it < CpuSet::MAX_CPU).for_each(|&it| set.set(it));
-    sched_setaffinity(None, &set)
-        .map_err(|error| io::Error::other(format!("--server-cpus: {}", io::Error::from(error))))
 }
 
 /// Returns true if the group has a live process. Zombies do not count.

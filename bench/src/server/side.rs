@@ -1,14 +1,14 @@
-//! One side of a measurement: a target and the processes that serve it.
+//! A deployment: a target and the processes that serve it.
 //!
 //! | placeholder | expands to |
 //! |---|---|
 //! | `{port}` | a free port on 127.0.0.1; `{port2}`, `{port3}` and so on give further ports |
 //! | `{dir}` | a new empty directory, removed afterwards; `{dir2}` and so on give further ones |
-//! | any other | the value of a `sweep` knob |
+//! | any other | the value of a `sweep` parameter |
 //!
-//! All commands of a side and its target share these values. A command *serves* on the first port
-//! that it mentions and no earlier command does. It is ready when that port accepts connections.
-//! For a RESP target, the first port must also send some reply to a `PING`.
+//! The commands and the target share these values. A command *serves* on the first port that it
+//! mentions and no earlier command does. It is ready when that port accepts connections. For a RESP
+//! target, the first port must also send some reply to a `PING`.
 
 use std::collections::BTreeSet;
 use std::io::{self, Read, Write};
@@ -38,65 +38,57 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A target and the commands that start its servers. Without commands, the target must already be
 /// running.
 #[derive(Clone, Debug)]
-pub struct Side {
+pub(crate) struct Side {
     target: TargetTemplate,
     commands: Vec<CommandTemplate>,
 }
 
 impl Side {
-    /// Creates a side. `side` and `option` are used in error messages: the name of the side, and
-    /// the option that supplies its commands.
-    ///
-    /// # Errors
-    ///
     /// Fails if neither a target nor a command is given, or if an in-process target has a command.
-    pub fn new(
+    /// `role` and `option` appear in the message: " as A" and "--a-cmd", for example.
+    pub(crate) fn new(
         target: &TargetTemplate,
         commands: &[CommandTemplate],
-        side: &'static str,
+        role: &'static str,
         option: &'static str,
     ) -> Result<Self, Error> {
-        match target {
-            TargetTemplate::Auto if commands.is_empty() => {
-                return Err(Error::Nothing { side, option });
-            }
-            TargetTemplate::Plain(name @ (TargetName::InCore | TargetName::Embedded))
-                if !commands.is_empty() =>
-            {
-                return Err(Error::InProcess { target: name.to_string() });
-            }
-            _ => {}
+        match (target, commands) {
+            (TargetTemplate::Auto, []) => Err(Error::Nothing { role, option }),
+            (
+                TargetTemplate::Plain(name @ (TargetName::InCore | TargetName::Embedded)),
+                [_, ..],
+            ) => Err(Error::InProcess { target: name.to_string() }),
+            _ => Ok(Self { target: target.clone(), commands: commands.to_vec() }),
         }
-        Ok(Self { target: target.clone(), commands: commands.to_vec() })
+    }
+
+    /// A target for which no server is started.
+    pub(crate) fn from_target(target: TargetName) -> Self {
+        Self { target: TargetTemplate::Plain(target), commands: Vec::new() }
+    }
+
+    /// The RESP server that `command` starts on `{port}`.
+    pub(crate) fn from_command(command: CommandTemplate) -> Self {
+        Self { target: TargetTemplate::Auto, commands: vec![command] }
     }
 
     /// Returns the executable of the first command, or `None` if the target is already running.
-    #[must_use]
-    pub fn program(&self) -> Option<&str> {
+    pub(crate) fn program(&self) -> Option<&str> {
         self.commands.first().map(CommandTemplate::program)
     }
 
-    /// Returns the placeholders in the commands.
-    #[must_use]
-    pub fn command_placeholders(&self) -> BTreeSet<String> {
+    pub(crate) fn command_placeholders(&self) -> BTreeSet<String> {
         self.commands.iter().flat_map(CommandTemplate::placeholders).collect()
     }
 
-    /// Returns the placeholders in the target.
-    #[must_use]
-    pub fn target_placeholders(&self) -> BTreeSet<String> {
-        self.target.placeholders()
+    /// Returns the placeholders in the commands and in the target.
+    pub(crate) fn placeholders(&self) -> BTreeSet<String> {
+        &self.command_placeholders() | &self.target.placeholders()
     }
 
-    /// Substitutes all placeholders, taking knob values from `knobs`. Starts nothing.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a placeholder is unknown, a port or directory cannot be allocated, or the target is
-    /// invalid.
-    pub fn layout(&self, knobs: &Values, options: &ServerOptions) -> Result<Layout, Error> {
-        let mut names = self.command_placeholders();
-        names.extend(self.target.placeholders());
+    /// Allocates ports and directories and substitutes all placeholders. Starts nothing.
+    pub(crate) fn layout(&self, knobs: &Values, options: &ServerOptions) -> Result<Layout, Error> {
+        let names = self.placeholders();
         let mut values = knobs.clone();
         let ports = choose_ports(names.iter().filter(|it| is_numbered(it, "port")), &mut values)?;
         let directory = if self.commands.is_empty() { None } else { Some(directory(options)?) };
@@ -122,13 +114,13 @@ impl Side {
         Ok(Layout { target, values, servers, directory, options: options.clone() })
     }
 
-    /// Returns the target of a running side, substituting new values for the `knobs` that its
+    /// Returns the target of running servers, with new values for the parameters that their
     /// commands do not use.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the resulting target is invalid.
-    pub fn target_with(&self, running: &Running, knobs: &Values) -> Result<TargetName, Error> {
+    pub(crate) fn target_with(
+        &self,
+        running: &Running,
+        knobs: &Values,
+    ) -> Result<TargetName, Error> {
         let mut values = running.values.clone();
         values.extend(knobs.clone());
         self.target_of(&running.servers, &values)
@@ -150,9 +142,9 @@ impl std::fmt::Display for Side {
     }
 }
 
-/// A side whose placeholders have been substituted.
+/// A deployment whose placeholders have been substituted.
 #[derive(Debug)]
-pub struct Layout {
+pub(crate) struct Layout {
     target: TargetName,
     values: Values,
     servers: Vec<Server>,
@@ -168,24 +160,17 @@ struct Server {
 }
 
 impl Layout {
-    /// Returns the target.
-    #[must_use]
-    pub fn target(&self) -> &TargetName {
+    pub(crate) fn target(&self) -> &TargetName {
         &self.target
     }
 
-    /// Starts all processes and waits until they are ready.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a process cannot be started, exits, or is not ready in time. No process is left
-    /// running.
-    pub fn start(self) -> Result<Running, Error> {
+    /// Starts all processes and waits until they are ready. On failure, none is left running.
+    pub(crate) fn start(self) -> Result<Running, Error> {
         let Self { target, values, servers, directory, .. } = self;
         let mut running =
             Running { target, values, servers, processes: Vec::new(), is_paused: false, directory };
         let Some(directory) = &running.directory else { return Ok(running) };
-        let cpus = self.options.server_cpus.as_ref().map(|it| it.0.clone()).unwrap_or_default();
+        let cpus = self.options.cpus();
         for (index, server) in running.servers.iter().enumerate() {
             let output = directory.path().join(format!("output{}", index + 1));
             running.processes.push(Process::start(&server.argv, output, &cpus)?);
@@ -195,9 +180,9 @@ impl Layout {
     }
 }
 
-/// A running side. Dropping it stops its processes and removes its directory.
+/// Dropping this value stops the processes and removes their directory.
 #[derive(Debug)]
-pub struct Running {
+pub(crate) struct Running {
     target: TargetName,
     values: Values,
     servers: Vec<Server>,
@@ -207,21 +192,14 @@ pub struct Running {
 }
 
 impl Running {
-    /// Returns the target.
-    #[must_use]
-    pub fn target(&self) -> &TargetName {
-        &self.target
-    }
-
-    /// Suspends the processes, so that they do not compete with another side.
-    pub fn pause(&mut self) {
+    /// Suspends the processes, so that they do not compete with another deployment.
+    pub(crate) fn pause(&mut self) {
         if !std::mem::replace(&mut self.is_paused, true) {
             self.processes.iter_mut().for_each(|it| it.send(Signal::STOP));
         }
     }
 
-    /// Resumes the processes.
-    pub fn resume(&mut self) {
+    pub(crate) fn resume(&mut self) {
         if std::mem::take(&mut self.is_paused) {
             self.processes.iter_mut().for_each(|it| it.send(Signal::CONT));
             if self.processes.len() > 1 {
@@ -231,7 +209,7 @@ impl Running {
     }
 
     /// Describes the exit status and last output of a process that has exited, if any has.
-    pub fn exit_report(&mut self) -> Option<String> {
+    fn exit_report(&mut self) -> Option<String> {
         self.processes.iter_mut().find_map(|process| {
             let status = process.status()?;
             Some(format!("`{}` exited ({status}); {}", process.command(), process.output_tail()))
@@ -240,7 +218,7 @@ impl Running {
 
     /// Like `exit_report`, but waits briefly. Use it after a failure, because a process closes its
     /// sockets before its exit becomes visible.
-    pub fn await_exit_report(&mut self) -> Option<String> {
+    pub(crate) fn await_exit_report(&mut self) -> Option<String> {
         let deadline = Instant::now() + EXIT_TIMEOUT;
         loop {
             let exit_report = self.exit_report();
@@ -248,7 +226,7 @@ impl Running {
             if exit_report.is_some() || is_pointless || Instant::now() >= deadline {
                 return exit_report;
             }
-            thread::sleep(EXIT_TIMEOUT / 200);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
@@ -258,11 +236,7 @@ impl Running {
         let ports: Vec<_> = self.servers.iter().map(|it| it.port).collect();
         for (index, port) in ports.into_iter().enumerate() {
             let Some(port) = port else { continue };
-            loop {
-                let why = match probe(port, is_resp && index == 0) {
-                    Ok(()) => break,
-                    Err(error) => format!("port {port}: {error}"),
-                };
+            while let Err(error) = probe(port, is_resp && index == 0) {
                 self.all_live()?;
                 if interrupt::is_set() {
                     return Err(Error::Interrupted);
@@ -272,7 +246,7 @@ impl Running {
                     return Err(Error::NotReady {
                         command: process.command().to_owned(),
                         seconds: timeout.as_secs_f64(),
-                        why,
+                        reason: format!("port {port}: {error}"),
                         output: process.output_tail(),
                     });
                 }
@@ -284,23 +258,13 @@ impl Running {
     }
 
     fn all_live(&mut self) -> Result<(), Error> {
-        for process in &mut self.processes {
-            if let Some(status) = process.status() {
-                return Err(Error::Exited {
-                    command: process.command().to_owned(),
-                    status,
-                    output: process.output_tail(),
-                });
-            }
-        }
-        Ok(())
+        self.processes.iter_mut().try_for_each(Process::check_running)
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Signal all processes first, so that they shut down in parallel. Each drop then waits for
-        // one.
+        // Signal all processes before waiting for any, so that they shut down in parallel.
         self.processes.iter_mut().for_each(Process::request_stop);
         self.processes.clear();
     }
@@ -330,13 +294,12 @@ fn choose_ports<'a>(
 }
 
 fn directory(options: &ServerOptions) -> Result<TempDir, Error> {
-    let parent = options.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let made = tempfile::Builder::new().prefix("gridkv-bench-").tempdir_in(&parent);
-    made.map_err(prepare(&format!("a directory in {}", parent.display())))
+    let parent = options.base_dir();
+    TempDir::with_prefix_in("gridkv-bench-", &parent)
+        .map_err(prepare(&format!("a directory in {}", parent.display())))
 }
 
-/// Adds `ports` to the target as `peers`, so that the CPU time of all the side's processes is
-/// counted.
+/// Adds `ports` to the target as `peers`, so that the CPU time of all processes is counted.
 fn with_peers(target: TargetName, ports: impl Iterator<Item = u16>) -> TargetName {
     let peers: Vec<String> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
     match target {

@@ -42,18 +42,12 @@ impl CommandTemplate {
         word.rsplit('/').next().unwrap_or(word)
     }
 
-    /// Returns the names of the placeholders.
-    #[must_use]
-    pub fn placeholders(&self) -> BTreeSet<String> {
+    pub(super) fn placeholders(&self) -> BTreeSet<String> {
         self.argv.iter().flat_map(|it| placeholders(it)).collect()
     }
 
-    /// Returns the arguments with all placeholders substituted.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a placeholder is missing from `values`.
-    pub fn fill(&self, values: &Values) -> Result<Vec<String>, Error> {
+    /// Returns the arguments with all placeholders substituted. Fails if one is not in `values`.
+    pub(super) fn fill(&self, values: &Values) -> Result<Vec<String>, Error> {
         self.argv.iter().map(|it| fill(it, values)).collect()
     }
 }
@@ -85,23 +79,17 @@ impl TargetTemplate {
     /// The text of [`Self::Auto`].
     pub const AUTO: &str = "resp://127.0.0.1:{port}";
 
-    /// Returns the names of the placeholders.
-    #[must_use]
-    pub fn placeholders(&self) -> BTreeSet<String> {
+    pub(super) fn placeholders(&self) -> BTreeSet<String> {
         placeholders(self.text())
     }
 
-    /// Returns the target with all placeholders substituted.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a placeholder is missing from `values` or the result is not a valid target.
-    pub fn fill(&self, values: &Values) -> Result<TargetName, Error> {
+    /// Fails if a placeholder is not in `values` or the result is not a valid target.
+    pub(super) fn fill(&self, values: &Values) -> Result<TargetName, Error> {
         if let Self::Plain(target) = self {
             return Ok(target.clone());
         }
         let text = fill(self.text(), values)?;
-        text.parse().map_err(|why| Error::Target { text: mask_url_passwords(&text), why })
+        text.parse().map_err(|reason| Error::Target { text: mask_url_passwords(&text), reason })
     }
 
     fn text(&self) -> &str {
@@ -127,7 +115,6 @@ impl FromStr for TargetTemplate {
     }
 }
 
-/// A segment of a template.
 enum Part<'a> {
     Plain(&'a str),
     Placeholder(&'a str),
@@ -220,8 +207,8 @@ mod tests {
         let command: CommandTemplate = "x --p={prot}".parse().unwrap();
         assert_eq!(
             command.fill(&values()).unwrap_err().to_string(),
-            "`--p={prot}` has the unknown placeholder {prot}; expected {port}, {port2}, {port3}, {dir}, \
-             {dir2}, {io-threads} and so on"
+            "`--p={prot}` has the unknown placeholder {prot}; expected {port}, {port2}, {port3}, \
+             {dir}, {dir2}, {io-threads} and so on"
         );
     }
 

@@ -1,21 +1,16 @@
-//! Applies knob values to the benchmark options.
+//! Applies the values of swept parameters (`--knob`) to the benchmark options.
 //!
-//! A knob may affect several things: `connections` sets the client's connection count and also any
-//! `{connections}` placeholder in a command. A knob that has no effect is rejected.
+//! A parameter may affect several things: `connections` sets the client's connection count and also
+//! any `{connections}` placeholder in a command. A parameter that has no effect is rejected.
 
 use std::collections::BTreeSet;
 
 use crate::options::{CallStyle, EngineSetting, MeasureOptions, TargetName};
 
-/// The knobs that configure the client.
 const CLIENT_KNOBS: [&str; 7] =
     ["pipeline", "connections", "threads", "value-size", "keys", "rate", "batch"];
 
-/// Checks that the knob `name` has an effect on `target`.
-///
-/// # Errors
-///
-/// Returns a message if it has none.
+/// Checks that the parameter `name` has an effect on `target`.
 pub(super) fn check(
     name: &str,
     target: &TargetName,
@@ -55,16 +50,11 @@ pub(super) fn check(
     Err(format!("--knob {name} has no effect on {target}: it {requirement}"))
 }
 
-/// Returns true if the engine has an option called `name`.
 fn is_engine_option(name: &str) -> bool {
     gridkv::OPTIONS.iter().any(|it| it.name == name)
 }
 
-/// Applies a knob value to the load options, if the knob affects them.
-///
-/// # Errors
-///
-/// Returns a message if the value is invalid.
+/// Applies a parameter value to the load options, if the parameter affects them.
 pub(crate) fn apply(name: &str, value: &str, measure: &mut MeasureOptions) -> Result<(), String> {
     if is_engine_option(name) && name != "cores" {
         let setting = EngineSetting { name: name.to_owned(), value: value.to_owned() };
@@ -75,7 +65,7 @@ pub(crate) fn apply(name: &str, value: &str, measure: &mut MeasureOptions) -> Re
         return Ok(());
     }
     let read = MeasureOptions::from_arguments(&[format!("--{name}={value}")]);
-    let read = read.map_err(|why| format!("--knob {name}: {why}"))?;
+    let read = read.map_err(|reason| format!("--knob {name}: {reason}"))?;
     match name {
         "pipeline" => measure.pipeline = read.pipeline,
         "connections" => measure.connections = read.connections,

@@ -1,4 +1,4 @@
-//! Parses a knob and its values from the command line.
+//! Parses a parameter and its values from the command line.
 //!
 //! | syntax | values |
 //! |---|---|
@@ -12,7 +12,7 @@ use std::str::FromStr;
 pub const POINTS_MAX: usize = 200;
 
 /// A parameter that a sweep varies.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
 pub struct Knob {
     /// The parameter's name.
     pub name: String,

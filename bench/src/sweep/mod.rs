@@ -1,10 +1,10 @@
-//! Measures many contenders in rounds: one target over the values of one or two knobs, or the
+//! Measures many contenders in rounds: one target over the values of one or two parameters, or the
 //! capacities of several targets.
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`list`] | parsing of a knob and its values |
-//! | `knob` | applying a knob value |
+//! | [`list`] | parsing of a parameter and its values |
+//! | `param` | applying a parameter value |
 //!
 //! All option errors are reported before any server is started.
 
@@ -16,13 +16,13 @@ pub use list::{Knob, POINTS_MAX};
 use crate::arena::{Arena, Contender};
 use crate::compare::{self, arena_of};
 use crate::options::{CapacityOptions, CompareOptions, MeasureOptions, SweepOptions, TargetName};
-use crate::report::{KnobReport, Setting, SweepReport};
+use crate::report::{Setting, SweepReport, words};
 use crate::rounds::{Procedure, Row, best, complete_curves, run_round};
-use crate::server::{Side, TargetTemplate, Values};
+use crate::server::{Side, Values};
 use crate::text;
 
 /// A validated set of contenders, ready to be measured.
-pub struct Plan {
+pub(crate) struct Plan {
     arena: Arena,
     /// The target of each contender.
     targets: Vec<TargetName>,
@@ -33,18 +33,12 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Builds the plan for `sweep`.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message if the options are invalid.
-    pub fn of_sweep(options: &SweepOptions) -> Result<Self, String> {
+    pub(crate) fn of_sweep(options: &SweepOptions) -> Result<Self, String> {
         options.check()?;
         let side = Side::new(&options.target, &options.commands, "", "--cmd").map_err(text)?;
         let combined = combine(&options.knobs);
         let target = side.layout(&combined[0], &options.server).map_err(text)?.target().clone();
-        let mut placeholders = side.command_placeholders();
-        placeholders.extend(side.target_placeholders());
+        let placeholders = side.placeholders();
         for Knob { name, .. } in &options.knobs {
             if is_reserved(name) {
                 return Err(format!("--knob {name}: {{{name}}} is a reserved placeholder"));
@@ -55,50 +49,29 @@ impl Plan {
         for knobs in combined {
             let mut measure = options.measure.clone();
             knobs.iter().try_for_each(|(name, value)| knob::apply(name, value, &mut measure))?;
-            let name = (!knobs.is_empty()).then(|| crate::report::words::knobs(&knobs));
-            targets.push(
-                arena.add(Contender { name, side: side.clone(), group: 0, knobs, measure })?.1,
-            );
+            let name = (!knobs.is_empty()).then(|| words::knobs(&knobs));
+            let contender = Contender { name, side: side.clone(), group: 0, knobs, measure };
+            targets.push(arena.add(contender)?.1);
         }
-        let procedure = options.knee.procedure(&options.search, false)?;
-        Ok(Self {
-            knobs: options.knobs.clone(),
-            ..Self::new((arena, targets), &options.measure, procedure, options.rounds)?
-        })
+        let procedure = options.knee.procedure(&options.search)?;
+        let plan = Self::new((arena, targets), &options.measure, procedure, options.rounds)?;
+        Ok(Self { knobs: options.knobs.clone(), ..plan })
     }
 
-    /// Builds the plan for `capacity`.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Plan::of_sweep`].
-    pub fn of_capacity(options: &CapacityOptions) -> Result<Self, String> {
-        let existing = options
-            .targets
-            .iter()
-            .map(|it| Side::new(&TargetTemplate::Plain(it.clone()), &[], "", "--cmd"));
-        let started =
-            options.commands.chunks(1).map(|it| Side::new(&TargetTemplate::Auto, it, "", "--cmd"));
-        let sides: Vec<Side> = existing.chain(started).collect::<Result<_, _>>().map_err(text)?;
+    pub(crate) fn of_capacity(options: &CapacityOptions) -> Result<Self, String> {
+        let external = options.targets.iter().cloned().map(Side::from_target);
+        let managed = options.commands.iter().cloned().map(Side::from_command);
         let names = options.names.iter().cloned().map(Some).chain(std::iter::repeat(None));
+        let sides = external.chain(managed).zip(names).collect();
         let measure = MeasureOptions { load: !options.no_load, ..options.measure.clone() };
-        let arena = arena_of(sides.into_iter().zip(names).collect(), &options.server, &measure)?;
+        let arena = arena_of(sides, &options.server, &measure)?;
         Self::new(arena, &measure, options.search.procedure()?, options.rounds)
     }
 
     /// Builds the plan for `compare --knee`.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`Plan::of_sweep`].
-    pub fn of_knees(options: &CompareOptions) -> Result<Self, String> {
+    pub(crate) fn of_knees(options: &CompareOptions) -> Result<Self, String> {
         let arena = arena_of(compare::sides(options)?, &options.server, &options.measure)?;
-        Self::new(
-            arena,
-            &options.measure,
-            options.knee.procedure(&options.search, true)?,
-            options.pairs,
-        )
+        Self::new(arena, &options.measure, options.knee.search(&options.search)?, options.pairs)
     }
 
     fn new(
@@ -110,34 +83,21 @@ impl Plan {
         if procedure.search.is_some() {
             targets.iter().try_for_each(|it| measure.check_search(it))?;
         }
-        Ok(Self {
-            arena,
-            targets,
-            measure: measure.clone(),
-            knobs: Vec::new(),
-            procedure,
-            round_count,
-        })
+        let measure = measure.clone();
+        Ok(Self { arena, targets, measure, knobs: Vec::new(), procedure, round_count })
     }
 
-    /// Measures all contenders. Stops early if one fails during the sweep or the benchmark is
-    /// interrupted.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message if that happens before any run has been recorded.
-    pub fn run(mut self, command: String) -> Result<SweepReport, String> {
+    /// Measures all contenders. A failure or a signal yields a partial report, or an error if no
+    /// run has been recorded yet.
+    pub(crate) fn run(mut self, command: String) -> Result<SweepReport, String> {
         let mut setting = Setting::of(command, &self.measure, &self.targets)?;
         self.knobs.iter().for_each(|it| setting.load.vary(&it.name));
         let mut rows: Vec<Row> = (0..self.targets.len()).map(Row::new).collect();
         let mut ended = (0..self.round_count as usize).try_for_each(|round| {
+            // Rotate the order, so that no contender always runs first.
             let first = round * rows.len().div_ceil(self.round_count as usize);
-            run_round(
-                &mut self.arena,
-                &mut rows.iter_mut().collect::<Vec<_>>(),
-                first,
-                self.procedure,
-            )
+            let mut rows: Vec<&mut Row> = rows.iter_mut().collect();
+            run_round(&mut self.arena, &mut rows, first, self.procedure)
         });
         if let Some((bound, _)) = self.procedure.bound.zip(self.procedure.search) {
             setting.load.search();
@@ -145,10 +105,10 @@ impl Plan {
         }
         rows.iter_mut().for_each(|it| it.describe(&self.arena));
         match ended {
-            Err(why) if rows.iter().all(|it| it.runs.is_empty()) => Err(why),
+            Err(reason) if rows.iter().all(|it| it.runs.is_empty()) => Err(reason),
             ended => Ok(SweepReport {
                 setting,
-                knobs: self.knobs.iter().map(KnobReport::new).collect(),
+                knobs: self.knobs,
                 bound: self.procedure.bound,
                 partial: ended.err(),
                 best: best(&rows, self.procedure.bound),
@@ -158,41 +118,39 @@ impl Plan {
     }
 }
 
-/// Returns all combinations of knob values, with the last knob varying fastest.
+/// Returns all combinations of parameter values, with the last parameter varying fastest.
 fn combine(knobs: &[Knob]) -> Vec<Values> {
     let mut combined = vec![Values::new()];
     for knob in knobs {
-        let with = |before: &Values| {
-            let before = before.clone();
-            knob.values.iter().map(move |value| {
-                let mut values = before.clone();
-                values.insert(knob.name.clone(), value.clone());
-                values
+        let extended = combined.iter().flat_map(|point| {
+            knob.values.iter().map(|value| {
+                let mut point = point.clone();
+                point.insert(knob.name.clone(), value.clone());
+                point
             })
-        };
-        combined = combined.iter().flat_map(with).collect();
+        });
+        combined = extended.collect();
     }
     combined
 }
 
 /// Returns true if `name` is reserved for a port or directory placeholder.
 fn is_reserved(name: &str) -> bool {
-    ["port", "dir"].iter().any(|kind| {
-        name.strip_prefix(kind).is_some_and(|it| it.chars().all(|it| it.is_ascii_digit()))
-    })
+    matches!(name.trim_end_matches(|it: char| it.is_ascii_digit()), "port" | "dir")
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser;
+
     use super::*;
     use crate::options::{Cli, Command};
-    use clap::Parser;
 
     fn options(line: &str) -> SweepOptions {
         let words = ["gridkv-bench", "sweep"].into_iter().chain(line.split_ascii_whitespace());
         match Cli::try_parse_from(words).unwrap_or_else(|error| panic!("{error}")).command {
             Command::Sweep(options) => options,
-            _ => unreachable!("the line says sweep"),
+            _ => unreachable!("the subcommand is `sweep`"),
         }
     }
 

@@ -8,7 +8,6 @@
 mod monitor;
 mod stream;
 
-use std::fmt::Write as _;
 use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -19,9 +18,9 @@ use hdrhistogram::Histogram;
 use self::stream::Stream;
 use crate::interrupt;
 use crate::options::{TransportOptions, TransportTarget};
+use crate::record::nanos;
 use crate::report;
 
-/// The highest recordable round-trip time, in nanoseconds.
 const LATENCY_MAX: u64 = 60_000_000_000;
 
 /// The results for one transport and message size.
@@ -42,11 +41,7 @@ impl RunMetrics {
 }
 
 /// Measures the transports, or monitors those of a running node.
-///
-/// # Errors
-///
-/// Returns a one-line message if a transport or the output fails.
-pub fn run(options: &TransportOptions) -> Result<(), String> {
+pub(crate) fn run(options: &TransportOptions) -> Result<(), String> {
     if let Some(admin) = options.monitor {
         return monitor::run(admin, options.duration);
     }
@@ -66,16 +61,12 @@ pub fn run(options: &TransportOptions) -> Result<(), String> {
             for ((pair, metrics), target) in pairs.iter().zip(&mut all).zip(&options.targets) {
                 let measured = pair.measure(*size, options.duration, metrics);
                 measured.map_err(|error| failed(target, &error))?;
-                if let Some(reason) = interrupt::reason() {
-                    return Err(reason);
-                }
+                interrupt::check()?;
             }
         }
-        let mut text = String::new();
         for (target, metrics) in options.targets.iter().zip(&all) {
-            write_row(&mut text, &target.name, *size, metrics);
+            write_row(&target.name, *size, metrics)?;
         }
-        print(&text)?;
     }
     Ok(())
 }
@@ -88,22 +79,17 @@ fn print(text: &str) -> Result<(), String> {
     report::print(text).map_err(|error| format!("cannot write the results: {error}"))
 }
 
-#[expect(clippy::cast_precision_loss, reason = "the printed results need few digits")]
-fn write_row(text: &mut String, name: &str, size: usize, metrics: &RunMetrics) {
+fn write_row(name: &str, size: usize, metrics: &RunMetrics) -> Result<(), String> {
     let rate = metrics.messages as f64 / metrics.elapsed.as_secs_f64();
     let cpu = metrics.cpu.as_secs_f64() * 1e6 / metrics.messages.max(1) as f64;
     let latency = |share| metrics.latencies.value_at_quantile(share) as f64 / 1e3;
-    let _ = writeln!(
-        text,
-        "{name:<8}{size:>10}{rate:>14.0}{:>10.1}{cpu:>14.2}{:>12.1}{:>12.1}{:>12.1}",
+    let [p50, p99, p99_9] = [0.5, 0.99, 0.999].map(latency);
+    print(&format!(
+        "{name:<8}{size:>10}{rate:>14.0}{:>10.1}{cpu:>14.2}{p50:>12.1}{p99:>12.1}{p99_9:>12.1}\n",
         rate * size as f64 / 1e6,
-        latency(0.5),
-        latency(0.99),
-        latency(0.999),
-    );
+    ))
 }
 
-/// Two open endpoints of a transport.
 struct Pair {
     transport: Transport,
     ends: [(Endpoint, Options); 2],
@@ -111,7 +97,7 @@ struct Pair {
 
 impl Pair {
     fn open(transport: &Transport, target: &TransportTarget) -> io::Result<Self> {
-        let end = |number: u8| {
+        let open_endpoint = |number: u8| -> io::Result<_> {
             let mut options = Options {
                 address: target.address,
                 identity: Identity::from_secret([number; 32]),
@@ -123,15 +109,13 @@ impl Pair {
             }
             Ok((transport.open(&options)?, options))
         };
-        let ends: io::Result<_> = end(1).and_then(|first| Ok([first, end(2)?]));
-        Ok(Self { transport: transport.clone(), ends: ends? })
+        Ok(Self { transport: transport.clone(), ends: [open_endpoint(1)?, open_endpoint(2)?] })
     }
 
     /// Opens a new stream and returns its dialing and accepting ends.
     fn connect(&self) -> io::Result<[Stream; 2]> {
-        let [(accepting, options), (dialling, own)] = &self.ends;
-        let encryption = self.transport.encryption();
-        Stream::connect(dialling, own, accepting, options, encryption)
+        let [(server, server_options), (client, client_options)] = &self.ends;
+        Stream::connect(client, client_options, server, server_options, self.transport.encryption())
     }
 
     fn measure(&self, size: usize, duration: Duration, metrics: &mut RunMetrics) -> io::Result<()> {
@@ -182,15 +166,13 @@ impl Pair {
             let sent_at = Instant::now();
             client.write(&message)?;
             client.read(&mut message)?;
-            let nanos = u64::try_from(sent_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
-            metrics.latencies.saturating_record(nanos);
+            metrics.latencies.saturating_record(nanos(sent_at.elapsed()));
         }
         client.finish()?;
         echo.join().map_err(|_| io::Error::other("the echo thread panicked"))?
     }
 }
 
-/// Returns the CPU time of all threads of this process.
 fn cpu_time() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::try_from(time).unwrap_or_default()

@@ -11,12 +11,11 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 
 use crate::drivers::PASSWORD_VARIABLE;
-use crate::{interrupt, report};
+use crate::interrupt;
 
 /// The name prefix of the per-peer metrics.
 const PREFIX: &str = "gridkv_cluster_peer_";
 
-/// Timeout for fetching the metrics.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The metrics of each peer, by name.
@@ -29,8 +28,7 @@ pub(super) fn run(admin: SocketAddr, interval: Duration) -> Result<(), String> {
     while !interrupt::is_set() {
         thread::sleep(interval);
         let (now, at) = (parse(&fetch(admin).map_err(failed)?), Instant::now());
-        let text = table(&before, &now, at - read_at);
-        report::print(&text).map_err(|error| format!("cannot write the results: {error}"))?;
+        super::print(&table(&before, &now, at - read_at))?;
         (before, read_at) = (now, at);
     }
     Ok(())
@@ -101,8 +99,8 @@ mod tests {
     fn rates_are_computed_from_counter_deltas() {
         let page = |count: u32| {
             parse(&format!(
-                "# TYPE gridkv_cluster_peer_links gauge\ngridkv_cluster_peer_links{{peer=\"b\"}} 2\n\
-                 gridkv_cluster_peer_messages_in_total{{peer=\"b\"}} {count}\ngridkv_keys 7\n"
+                "# TYPE gridkv_cluster_peer_links gauge\ngridkv_cluster_peer_links{{peer=\"b\"}} \
+                 2\ngridkv_cluster_peer_messages_in_total{{peer=\"b\"}} {count}\ngridkv_keys 7\n"
             ))
         };
         let text = table(&page(100), &page(300), Duration::from_secs(2));

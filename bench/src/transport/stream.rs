@@ -10,6 +10,8 @@ use gridkv_net::transport::{Encryption, Endpoint, Options};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::net::Shutdown;
 
+const READ_BUFFER_BYTES: usize = 256 << 10;
+
 /// One end of a stream.
 pub(super) struct Stream {
     socket: OwnedFd,
@@ -20,7 +22,7 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// Connects two endpoints.
+    /// Connects two endpoints. Returns the client's end and the server's.
     pub(super) fn connect(
         dialling: &Endpoint,
         own: &Options,
@@ -67,7 +69,7 @@ impl Stream {
 
     fn new(socket: OwnedFd, secure: Option<Secure>) -> io::Result<Self> {
         rustix::io::ioctl_fionbio(&socket, false)?;
-        Ok(Self { socket, secure, plain: Vec::new(), buffer: vec![0; 256 << 10] })
+        Ok(Self { socket, secure, plain: Vec::new(), buffer: vec![0; READ_BUFFER_BYTES] })
     }
 
     pub(super) fn write(&mut self, message: &[u8]) -> io::Result<()> {

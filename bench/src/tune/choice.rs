@@ -3,6 +3,7 @@
 use clap::ValueEnum;
 use serde::Serialize;
 
+use crate::options::TuneMode;
 use crate::rounds::Row;
 use crate::server::Values;
 use crate::statistics::{Ratio, Verdict};
@@ -50,6 +51,11 @@ pub struct Trial {
 }
 
 impl Trial {
+    fn new(option: &'static str, value: impl ToString, role: Role) -> Self {
+        let value = value.to_string();
+        Self { option, value, role, ratios: Summary::default(), row: Row::default() }
+    }
+
     fn verdict(&self, metric: Metric) -> Option<Verdict> {
         Some(self.ratios.get(metric)?.verdict)
     }
@@ -76,9 +82,9 @@ impl Trial {
 }
 
 /// Returns the tuned options with their default values.
-pub(super) fn defaults(is_embedded: bool, cpu_count: usize) -> Values {
-    let cores = if is_embedded { 1 } else { cpu_count }.to_string();
-    let options = [
+pub(super) fn defaults(mode: TuneMode, cpu_count: usize) -> Values {
+    let cores = if mode == TuneMode::Embedded { 1 } else { cpu_count }.to_string();
+    let mut options = vec![
         ("cores", &*cores),
         ("durability", "commit"),
         ("idle", "auto"),
@@ -86,71 +92,59 @@ pub(super) fn defaults(is_embedded: bool, cpu_count: usize) -> Values {
         ("storage", "file"),
         ("sync", "auto"),
     ];
-    let embedded =
-        [("pinned", "true"), ("shared_reads", "64MiB")].into_iter().filter(|_| is_embedded);
-    options
-        .into_iter()
-        .chain(embedded)
-        .map(|(name, value)| (name.to_owned(), value.to_owned()))
-        .collect()
+    if mode == TuneMode::Embedded {
+        options.extend([("pinned", "true"), ("shared_reads", "64MiB")]);
+    }
+    options.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
 /// Returns the trials for a server with `cpu_count` CPUs, or for an embedded engine. `connections`
 /// is the load's connection count.
 pub(super) fn trials(
-    is_embedded: bool,
+    mode: TuneMode,
     cpu_count: usize,
     connections: usize,
     loss: Loss,
 ) -> Vec<Trial> {
-    let defaults = defaults(is_embedded, cpu_count);
-    let allowed_from = |least| if loss >= least { Role::Candidate } else { Role::Unsafe };
-    let mut all: Vec<(&str, String, Role)> = Vec::new();
-    let fewer = (0..).map(|it| 1 << it).take_while(|it| *it < cpu_count);
-    all.extend(fewer.chain([cpu_count]).map(|it| ("cores", it.to_string(), Role::Candidate)));
+    let defaults = defaults(mode, cpu_count);
     let cores: usize = defaults["cores"].parse().expect("the default core count is a number");
-    all.push(("shards", (4 * cores).to_string(), Role::Candidate));
-    let others = [
-        ("idle", "park", Role::Candidate),
-        ("idle", "poll", Role::Candidate),
-        ("sync", "fdatasync", Role::Candidate),
-        ("sync", "dsync", Role::Candidate),
-        ("storage", "lsm", Role::Candidate),
-        ("storage", "memory", allowed_from(Loss::Any)),
-        ("durability", "interval:1s", allowed_from(Loss::Second)),
-        ("durability", "none", allowed_from(Loss::Any)),
-    ];
-    all.extend(others.map(|(option, value, role)| (option, value.to_owned(), role)));
-    if is_embedded {
-        all.push(("shared_reads", "off".to_owned(), Role::Candidate));
-    } else {
-        let clients = [
-            ("connections", connections.div_ceil(4)),
-            ("connections", connections * 4),
-            ("pipeline", 4),
-            ("pipeline", 16),
-        ];
-        all.extend(clients.map(|(option, value)| (option, value.to_string(), Role::Advice)));
+    let allowed_from = |least| if loss >= least { Role::Candidate } else { Role::Unsafe };
+    let fewer = (0..).map(|it| 1_usize << it).take_while(|it| *it < cpu_count);
+    let mut trials: Vec<Trial> = fewer.map(|it| Trial::new("cores", it, Role::Candidate)).collect();
+    trials.extend([
+        Trial::new("cores", cpu_count, Role::Candidate),
+        Trial::new("shards", 4 * cores, Role::Candidate),
+        Trial::new("idle", "park", Role::Candidate),
+        Trial::new("idle", "poll", Role::Candidate),
+        Trial::new("sync", "fdatasync", Role::Candidate),
+        Trial::new("sync", "dsync", Role::Candidate),
+        Trial::new("storage", "lsm", Role::Candidate),
+        Trial::new("storage", "memory", allowed_from(Loss::Any)),
+        Trial::new("durability", "interval:1s", allowed_from(Loss::Second)),
+        Trial::new("durability", "none", allowed_from(Loss::Any)),
+    ]);
+    match mode {
+        TuneMode::Embedded => trials.push(Trial::new("shared_reads", "off", Role::Candidate)),
+        TuneMode::Server => trials.extend([
+            Trial::new("connections", connections.div_ceil(4), Role::Advice),
+            Trial::new("connections", connections * 4, Role::Advice),
+            Trial::new("pipeline", 4, Role::Advice),
+            Trial::new("pipeline", 16, Role::Advice),
+        ]),
     }
-    all.retain(|(option, value, _)| defaults.get(*option) != Some(value));
-    let trial = |(option, value, role)| Trial {
-        option,
-        value,
-        role,
-        ratios: Summary::default(),
-        row: Row::default(),
-    };
-    all.into_iter().map(trial).collect()
+    trials.retain(|trial| defaults.get(trial.option) != Some(&trial.value));
+    trials
 }
 
 /// Returns up to three distinct configurations: the defaults; the fastest or cheapest value of each
 /// option; and the same plus the values that reduce latency.
 pub(super) fn finalists(defaults: &Values, trials: &[Trial]) -> Vec<Values> {
-    let rate = |it: &Trial| it.ratios.rate.map_or(0.0, |it| it.estimate.mean);
+    let rate = |trial: &Trial| trial.ratios.rate.map_or(0.0, |it| it.estimate.mean);
     let mut finalists = vec![defaults.clone()];
     for metrics in [&[Metric::Cpu][..], &[Metric::Cpu, Metric::P99]] {
         let mut better: Vec<&Trial> =
             trials.iter().filter(|it| metrics.iter().any(|metric| it.is_better(*metric))).collect();
+        // The fastest value of an option is inserted last, so it wins.
         better.sort_by(|a, b| rate(a).total_cmp(&rate(b)));
         let mut options = defaults.clone();
         options.extend(better.iter().map(|it| (it.option.to_owned(), it.value.clone())));
@@ -176,7 +170,8 @@ mod tests {
     /// Returns the options that each finalist changes, given the trials' throughput and p99 ratios.
     /// Unlisted trials have ratios of 1.
     fn changes(loss: Loss, ratios: &[(&str, f64, f64)]) -> Vec<String> {
-        let (defaults, mut trials) = (defaults(false, 4), trials(false, 4, 50, loss));
+        let defaults = defaults(TuneMode::Server, 4);
+        let mut trials = trials(TuneMode::Server, 4, 50, loss);
         for trial in &mut trials {
             let found =
                 ratios.iter().find(|it| it.0 == format!("{}={}", trial.option, trial.value));

@@ -14,6 +14,10 @@ use crate::statistics::Spread;
 const IDLE_TIME: Duration = Duration::from_millis(500);
 const SYNC_COUNT: usize = 25;
 
+/// Indexes into [`cpu_ticks`].
+const BUSY_FIELDS: [usize; 5] = [0, 1, 2, 5, 6];
+const STEAL_FIELD: usize = 7;
+
 /// `TMPFS_MAGIC` and `RAMFS_MAGIC` of `linux/magic.h`.
 const IN_MEMORY: [u32; 2] = [0x0102_1994, 0x8584_58f6];
 
@@ -53,8 +57,8 @@ impl IdleMachine {
         let governor =
             std::fs::read_to_string("/sys/devices/system/cpu/cpu0/cpufreq/scaling_governor");
         Ok(Self {
-            others_share: share(&[0, 1, 2, 5, 6]),
-            stolen_share: share(&[7]),
+            others_share: share(&BUSY_FIELDS),
+            stolen_share: share(&[STEAL_FIELD]),
             governor: governor.ok().map(|it| it.trim().to_owned()),
             sync_us: Spread::of(times).expect("at least one sync was timed").median,
             // The magic numbers are 32 bits wide.

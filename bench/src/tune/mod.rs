@@ -21,10 +21,10 @@ pub use self::choice::{Loss, Role, Trial};
 pub use self::look::IdleMachine;
 use crate::arena::{Arena, Contender};
 use crate::options::{
-    CpuList, EngineSetting, MeasureOptions, ServerOptions, TargetName, TuneOptions, Tuned,
+    CpuList, EngineSetting, MeasureOptions, ServerOptions, TargetName, TuneMode, TuneOptions,
 };
-use crate::report::{Setting, SweepReport, TuneReport, words};
-use crate::rounds::{Procedure, Row, best, complete_curves, run_round};
+use crate::report::{RunMetrics, Setting, SweepReport, TuneReport, words};
+use crate::rounds::{Measure, Procedure, Row, best, complete_curves, run_round};
 use crate::server::{CommandTemplate, Side, TargetTemplate, Values};
 use crate::summary::Summary;
 use crate::sweep::knob;
@@ -44,29 +44,29 @@ pub(crate) fn run(options: &TuneOptions, command: String) -> Result<TuneReport, 
     let procedure = options.search.procedure()?;
     let bound = procedure.bound.expect("a search has a bound");
     let tuner = Tuner::new(options)?;
-    let directory = options.server.dir.clone().unwrap_or_else(std::env::temp_dir);
+    let directory = options.server.base_dir();
     let look = IdleMachine::take(&directory)
         .map_err(|error| format!("cannot write to {}: {error}", directory.display()))?;
     let mut setting = Setting::of(command, &tuner.measure, &[tuner.target()])?;
     setting.load.search();
     let generator_rate = tuner.generator_rate()?;
     // Start each competitor once, so that a bad command fails before minutes have been spent.
-    for rival in tuner.rivals(0)? {
-        let mut arena = Arena::new(&tuner.server);
-        arena.add(rival).and_then(|(index, _)| arena.measure(index, None))?;
+    for rival in tuner.rivals(0) {
+        tuner.measure_alone(rival)?;
     }
 
-    let defaults = choice::defaults(tuner.is_embedded(), tuner.cpu_count);
+    let defaults = choice::defaults(options.what, tuner.cpu_count);
     let trials = tuner.try_options(&defaults, begun_at + options.budget.mul_f64(TRIALS_SHARE))?;
     let mut finalists = choice::finalists(&defaults, &trials);
 
     let mut arena = Arena::new(&tuner.server);
-    let ours =
-        finalists.iter().enumerate().map(|(group, it)| tuner.contender(&defaults, it, group));
-    let contenders =
-        ours.collect::<Result<Vec<_>, _>>()?.into_iter().chain(tuner.rivals(finalists.len())?);
-    let mut rows: Vec<Row> =
-        contenders.map(|it| Ok(Row::new(arena.add(it)?.0))).collect::<Result<_, String>>()?;
+    let mut rows = Vec::new();
+    for (group, finalist) in finalists.iter().enumerate() {
+        rows.push(Row::new(arena.add(tuner.contender(&defaults, finalist, group)?)?.0));
+    }
+    for rival in tuner.rivals(finalists.len()) {
+        rows.push(Row::new(arena.add(rival)?.0));
+    }
     let searched = in_rounds(begun_at + options.budget.mul_f64(SEARCHES_SHARE), |round| {
         run_round(&mut arena, &mut rows.iter_mut().collect::<Vec<_>>(), round, procedure)
             .map(|()| true)
@@ -115,8 +115,8 @@ struct Tuner<'a> {
 
 impl<'a> Tuner<'a> {
     fn new(options: &'a TuneOptions) -> Result<Self, String> {
-        let (mut server, mut measure) =
-            (options.server.clone(), MeasureOptions { load: true, ..options.measure.clone() });
+        let mut server = options.server.clone();
+        let mut measure = MeasureOptions { load: true, ..options.measure.clone() };
         if !measure.agents.is_empty() {
             return Err("the servers of `tune` listen on loopback only: omit --agent".to_owned());
         }
@@ -124,20 +124,14 @@ impl<'a> Tuner<'a> {
         let rest = |taken: &BTreeSet<usize>| Some(&allowed - taken).filter(|it| !it.is_empty());
         // A request costs the load generator about as much CPU time as the server.
         let share = allowed.len().div_ceil(2);
-        let of_server = server
-            .server_cpus
-            .take()
-            .map(|it| it.0)
-            .or_else(|| rest(&measure.client_cpus.as_ref()?.0));
+        let given = server.server_cpus.take().map(|it| it.0);
+        let of_server = given.or_else(|| rest(&measure.client_cpus.as_ref()?.0));
         let of_server = of_server.unwrap_or_else(|| allowed.iter().copied().take(share).collect());
-        if options.what == Tuned::Server {
+        if options.what == TuneMode::Server {
             measure.client_cpus = measure.client_cpus.or_else(|| rest(&of_server).map(CpuList));
             if measure.threads == 1 {
-                measure.threads = measure
-                    .client_cpus
-                    .as_ref()
-                    .map_or(1, |it| it.0.len())
-                    .min(measure.connections);
+                let client_cpu_count = measure.client_cpus.as_ref().map_or(1, |it| it.0.len());
+                measure.threads = client_cpu_count.min(measure.connections);
             }
         }
         let cpu_count = of_server.len();
@@ -148,7 +142,7 @@ impl<'a> Tuner<'a> {
     }
 
     fn is_embedded(&self) -> bool {
-        self.options.what == Tuned::Embedded
+        self.options.what == TuneMode::Embedded
     }
 
     /// Returns a target of the kind that is being tuned.
@@ -160,15 +154,16 @@ impl<'a> Tuner<'a> {
         }
     }
 
-    fn started(
-        &self,
-        name: Option<String>,
-        argv: Vec<String>,
-        group: usize,
-    ) -> Result<Contender, String> {
-        let side = Side::new(&TargetTemplate::Auto, &[CommandTemplate::new(argv)], "", "--cmd")
-            .map_err(text)?;
-        Ok(Contender { name, side, group, knobs: Values::new(), measure: self.measure.clone() })
+    fn started(&self, name: Option<String>, argv: Vec<String>, group: usize) -> Contender {
+        let side = Side::from_command(CommandTemplate::new(argv));
+        Contender { name, side, group, knobs: Values::new(), measure: self.measure.clone() }
+    }
+
+    /// Starts a contender, measures it once and stops it.
+    fn measure_alone(&self, contender: Contender) -> Result<RunMetrics, String> {
+        let mut arena = Arena::new(&self.server);
+        let (index, _) = arena.add(contender)?;
+        arena.measure(index, None)
     }
 
     /// Builds a GridKV contender with `options`, named after those that differ from the defaults.
@@ -191,8 +186,7 @@ impl<'a> Tuner<'a> {
             .extend(options.clone().into_iter().map(|(name, value)| EngineSetting { name, value }));
         settings.extend(self.measure.engine.settings.iter().cloned());
         if self.is_embedded() {
-            let side = Side::new(&TargetTemplate::Plain(TargetName::Embedded), &[], "", "--cmd")
-                .map_err(text)?;
+            let side = Side::from_target(TargetName::Embedded);
             let mut measure = self.measure.clone();
             measure.engine.settings = settings;
             return Ok(Contender { name, side, group, knobs: Values::new(), measure });
@@ -203,12 +197,12 @@ impl<'a> Tuner<'a> {
             .map(str::to_owned);
         let flags =
             settings.iter().map(|it| format!("--{}={}", it.name.replace('_', "-"), it.value));
-        self.started(name, fixed.into_iter().chain(flags).collect(), group)
+        Ok(self.started(name, fixed.into_iter().chain(flags).collect(), group))
     }
 
     /// Builds the contenders for `--beside`. A bare executable name is assumed to be Redis or
     /// Valkey, and is configured for the same durability.
-    fn rivals(&self, first_group: usize) -> Result<Vec<Contender>, String> {
+    fn rivals(&self, first_group: usize) -> Vec<Contender> {
         let durability_args = match self.options.loss {
             Loss::None => "--appendonly yes --appendfsync always",
             Loss::Second => "--appendonly yes --appendfsync everysec",
@@ -233,19 +227,14 @@ impl<'a> Tuner<'a> {
         }
         let own = std::env::current_exe().map_err(text)?.display().to_string();
         let argv = [&own, "respond", "--listen=127.0.0.1:{port}"].map(str::to_owned);
-        let mut responder = self.started(None, argv.into(), 0)?;
+        let mut responder = self.started(None, argv.into(), 0);
         responder.measure.load = false;
-        let mut arena = Arena::new(&self.server);
-        Ok(arena.add(responder).and_then(|(index, _)| arena.measure(index, None))?.rate)
+        Ok(self.measure_alone(responder)?.rate)
     }
 
     fn try_options(&self, defaults: &Values, deadline: Instant) -> Result<Vec<Trial>, String> {
-        let mut trials = choice::trials(
-            self.is_embedded(),
-            self.cpu_count,
-            self.measure.connections,
-            self.options.loss,
-        );
+        let (mode, loss) = (self.options.what, self.options.loss);
+        let mut trials = choice::trials(mode, self.cpu_count, self.measure.connections, loss);
         let mut arena = Arena::new(&self.server);
         let mut baseline = Row::new(arena.add(self.contender(defaults, defaults, 0)?)?.0);
         for (trial, group) in trials.iter_mut().zip(1..) {
@@ -269,13 +258,13 @@ impl<'a> Tuner<'a> {
                 rows.reverse();
             }
             run_round(&mut arena, &mut rows, 0, Procedure::default())?;
-            trials
-                .iter_mut()
-                .for_each(|it| it.ratios = Summary::ratios(&it.row.rounds, &baseline.rounds, 1));
-            baseline.refusal.clone().map_or_else(
-                || Ok(round < ROUND_COUNT_MIN || trials.iter().any(Trial::is_open)),
-                Err,
-            )
+            if let Some(reason) = &baseline.refusal {
+                return Err(reason.clone());
+            }
+            for trial in &mut trials {
+                trial.ratios = Summary::ratios(&trial.row.rounds, &baseline.rounds, 1);
+            }
+            Ok(round < ROUND_COUNT_MIN || trials.iter().any(Trial::is_open))
         })?;
         trials.iter_mut().for_each(|it| it.row.describe(&arena));
         Ok(trials)

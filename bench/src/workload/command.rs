@@ -2,7 +2,7 @@
 
 /// A command with placeholders for a key and a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommandTemplate {
+pub struct CustomCommand {
     /// The operation name used in the mix.
     pub name: String,
     /// The command as given.
@@ -17,12 +17,8 @@ enum Part {
     Value,
 }
 
-impl CommandTemplate {
+impl CustomCommand {
     /// Parses `NAME=COMMAND`, where the command's arguments are separated by whitespace.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message if the syntax is invalid.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (name, command) = text
             .split_once('=')
@@ -67,26 +63,25 @@ impl CommandTemplate {
 fn parts(argument: &str) -> Result<Vec<Part>, String> {
     let mut parts = Vec::new();
     let mut rest = argument;
-    while let Some(start) = rest.find('{') {
-        let end = rest[start..]
-            .find('}')
-            .ok_or_else(|| format!("{argument:?} is missing a closing }}"))?;
-        if start > 0 {
-            parts.push(Part::Text(rest.as_bytes()[..start].to_vec()));
+    while let Some((literal, tail)) = rest.split_once('{') {
+        let (name, tail) =
+            tail.split_once('}').ok_or_else(|| format!("{argument:?} is missing a closing }}"))?;
+        if !literal.is_empty() {
+            parts.push(Part::Text(literal.into()));
         }
-        match &rest[start + 1..start + end] {
-            "key" => parts.push(Part::Key),
-            "value" => parts.push(Part::Value),
-            other => {
+        parts.push(match name {
+            "key" => Part::Key,
+            "value" => Part::Value,
+            _ => {
                 return Err(format!(
-                    "unknown placeholder {{{other}}}: expected {{key}} or {{value}}"
+                    "unknown placeholder {{{name}}}: expected {{key}} or {{value}}"
                 ));
             }
-        }
-        rest = &rest[start + end + 1..];
+        });
+        rest = tail;
     }
     if !rest.is_empty() {
-        parts.push(Part::Text(rest.as_bytes().to_vec()));
+        parts.push(Part::Text(rest.into()));
     }
     Ok(parts)
 }
@@ -97,18 +92,18 @@ mod tests {
 
     #[test]
     fn placeholders_are_substituted() {
-        let command = CommandTemplate::parse("h=HSET user:{key}:h  field {value}").unwrap();
+        let command = CustomCommand::parse("h=HSET user:{key}:h  field {value}").unwrap();
         let arguments = command.arguments(b"k1", b"v v");
         assert_eq!(arguments, [&b"HSET"[..], b"user:k1:h", b"field", b"v v"]);
         assert_eq!(command.name, "h");
         assert!(command.has_value());
-        assert!(!CommandTemplate::parse("t=TTL {key}").unwrap().has_value());
+        assert!(!CustomCommand::parse("t=TTL {key}").unwrap().has_value());
     }
 
     #[test]
     fn invalid_syntax_is_rejected() {
         for text in ["PING", "x=", "x=GET {kex}", "x=GET {key"] {
-            assert!(CommandTemplate::parse(text).is_err(), "{text}");
+            assert!(CustomCommand::parse(text).is_err(), "{text}");
         }
     }
 }

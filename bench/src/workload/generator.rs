@@ -7,7 +7,7 @@ use std::time::Duration;
 use fastrand::Rng;
 
 use super::values::{ValueId, Values};
-use super::{CommandTemplate, Mix, Operation, Part, Sizes, Trace, Workload, stream_rng};
+use super::{CustomCommand, Mix, Operation, Part, Sizes, Trace, Workload, stream_rng};
 use crate::keys::{KeyBuffer, KeyChooser};
 
 /// The run number is shifted by this many bits into the stream index, beyond the streams of
@@ -82,7 +82,7 @@ pub struct Generator {
     time_to_live: Option<(Duration, Duration)>,
     rng: Rng,
     key: KeyBuffer,
-    commands: Vec<CommandTemplate>,
+    commands: Vec<CustomCommand>,
     /// Buffer for the key argument of the latest custom command.
     command_key: Vec<u8>,
     trace: Option<Arc<Trace>>,
@@ -125,17 +125,13 @@ impl Generator {
             },
             _ => Keys::Chosen(KeyChooser::new(workload.key_count, workload.distribution)),
         };
-        Self::new(
-            workload,
-            keys,
-            workload.mix.clone(),
-            part,
-            part.index | u64::from(workload.run_number) << RUN_SHIFT,
-        )
+        let stream = part.index | u64::from(workload.run_number) << RUN_SHIFT;
+        Self::new(workload, keys, workload.mix.clone(), part, stream)
     }
 
     pub(super) fn sequence(workload: &Workload, keys: Range<u64>) -> Self {
-        let stream = !keys.start; // Apart from those of load threads, which count from 0.
+        // The complement avoids the streams of load threads, which count from 0.
+        let stream = !keys.start;
         let part = Part { index: 0, count: 1, in_flight_max: 0 };
         let keys = Keys::Sequence { next: keys.start, keys };
         Self::new(workload, keys, Mix::of_reads(0.0), part, stream)
@@ -143,11 +139,7 @@ impl Generator {
 
     fn new(workload: &Workload, keys: Keys, mix: Mix, part: Part, stream: u64) -> Self {
         let recorded_max = workload.trace.as_ref().map_or(0, |it| it.value_bytes_max());
-        let values = Values::new(
-            workload.seed,
-            workload.value_sizes.max().max(recorded_max),
-            workload.is_distinct,
-        );
+        let bytes_max = workload.value_sizes.max().max(recorded_max);
         Self {
             keys,
             mix,
@@ -159,7 +151,7 @@ impl Generator {
             commands: workload.commands.clone(),
             command_key: Vec::new(),
             trace: workload.trace.clone(),
-            values,
+            values: Values::new(workload.seed, bytes_max, workload.is_distinct),
             rows: Vec::new(),
             inserted: Inserted { key_count: workload.key_count, part, count: 0 },
         }
@@ -181,8 +173,10 @@ impl Generator {
         if let Some(trace) = &self.trace {
             if matches!(self.keys, Keys::Replayed { .. }) {
                 let (number, found) = trace.step(key_index);
-                (step, recorded_len) = (Some(number), found.value_len);
-                (operation, key_index) = (found.operation.unwrap_or(operation), found.key.into());
+                step = Some(number);
+                recorded_len = found.value_len;
+                operation = found.operation.unwrap_or(operation);
+                key_index = found.key.into();
             }
             recorded_len = recorded_len.or_else(|| trace.value_len(key_index));
         }
@@ -202,7 +196,7 @@ impl Generator {
         Pick { operation, key_index, value_id, row_count, step, time_to_live }
     }
 
-    /// Builds the request for `pick`. This is repeatable and can be done at any time.
+    /// Builds the request for `spec`. This is repeatable and can be done at any time.
     #[inline(always)]
     pub fn request(&mut self, pick: Pick) -> Request<'_> {
         let Pick { operation, key_index, value_id, time_to_live, .. } = pick;
@@ -217,18 +211,11 @@ impl Generator {
             None => (self.key.write(key_index), &[][..]),
         };
         let value = if value_id.len == 0 { &[] } else { self.values.bytes(value_id) };
-        Request {
-            operation,
-            key_index,
-            key,
-            value,
-            recorded,
-            rows: &self.rows[..row_count],
-            time_to_live,
-        }
+        let rows = &self.rows[..row_count];
+        Request { operation, key_index, key, value, recorded, rows, time_to_live }
     }
 
-    /// Returns the key that the server sees in the request for `pick`.
+    /// Returns the key that the server sees in the request for `spec`.
     #[inline]
     pub fn key(&mut self, pick: Pick) -> &[u8] {
         let key = match &self.trace {

@@ -64,12 +64,7 @@ impl Operation {
     #[inline]
     #[must_use]
     pub fn carries_value(self) -> bool {
-        match self {
-            Self::Set | Self::Insert | Self::ReadModifyWrite | Self::Append | Self::Command(_) => {
-                true
-            }
-            Self::Get | Self::Scan | Self::Delete | Self::Exists | Self::Increment => false,
-        }
+        !matches!(self, Self::Get | Self::Scan | Self::Delete | Self::Exists | Self::Increment)
     }
 }
 
@@ -124,7 +119,7 @@ impl Mix {
     /// Draws the next operation.
     #[inline]
     pub fn draw(&self, rng: &mut Rng) -> Operation {
-        let (last, others) = self.parts.split_last().expect("shares add up to 1");
+        let (last, others) = self.parts.split_last().expect("a mix is never empty");
         if others.is_empty() {
             return last.0;
         }
@@ -143,7 +138,6 @@ impl Mix {
 mod tests {
     use super::*;
 
-    /// Every operation has a unique index and name.
     #[test]
     fn operations_have_distinct_indexes_and_names() {
         for (place, (operation, _)) in Operation::NAMED.iter().enumerate() {
@@ -175,10 +169,8 @@ mod tests {
             let parts = [(Operation::Get, weights[0]), (Operation::Set, weights[1])];
             assert!(Mix::new(&parts).is_err(), "{weights:?}");
         }
-        assert_eq!(
-            Mix::new(&[(Operation::Get, 3.0), (Operation::Set, 1.0)]),
-            Ok(Mix::of_reads(0.75))
-        );
+        let mix = Mix::new(&[(Operation::Get, 3.0), (Operation::Set, 1.0)]);
+        assert_eq!(mix, Ok(Mix::of_reads(0.75)));
         assert_eq!(Mix::of_reads(1.0).parts(), [(Operation::Get, 1.0)]);
     }
 }

@@ -19,13 +19,14 @@ use fastrand::Rng;
 
 use crate::keys::{Distribution, KeyBuffer};
 
-pub use command::CommandTemplate;
+pub use command::CustomCommand;
 pub use generator::{Generator, Pick, Request};
 pub use mix::{Mix, Operation};
 pub use preset::{NAMES as PRESET_NAMES, Preset, ROW_BYTES};
 pub use sizes::Sizes;
 pub use trace::Trace;
-pub use values::ValueId;
+/// The fractional parts of its multiples are spread evenly over `[0, 1)`.
+pub(crate) const INVERSE_GOLDEN_RATIO: f64 = 0.618;
 
 /// A target-independent description of a workload.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,7 +44,7 @@ pub struct Workload {
     /// The operation mix.
     pub mix: Mix,
     /// The user-defined commands.
-    pub commands: Vec<CommandTemplate>,
+    pub commands: Vec<CustomCommand>,
     /// The distribution of requests over keys.
     pub distribution: Distribution,
     /// The minimum and maximum rows per scan, distributed uniformly.

@@ -54,7 +54,6 @@ impl Preset {
 mod tests {
     use super::*;
 
-    /// Preset names are case-insensitive, and unknown names are rejected.
     #[test]
     fn preset_names_ignore_case() {
         for name in NAMES {

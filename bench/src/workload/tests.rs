@@ -1,39 +1,36 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::options::parse_measure;
 
 fn workload() -> Workload {
-    Workload {
-        name: None,
-        key_count: 1000,
-        key_sizes: Sizes::Fixed(16),
-        value_sizes: Sizes::Uniform(8, 32),
-        is_distinct: false,
-        mix: Mix::of_reads(0.25),
-        commands: Vec::new(),
-        distribution: Distribution::Zipfian { theta: 0.99 },
-        scan_rows: (1, 10),
-        time_to_live: None,
-        seed: 42,
-        run_number: 0,
-        trace: None,
-        origin: None,
-    }
+    let line = "--keys 1000 --value-size 8-32 --reads 0.25 --distribution zipfian --scan-rows 1-10";
+    Workload { seed: 42, ..parse_measure("in-core", line).workload.workload().unwrap() }
+}
+
+fn insert_workload() -> Workload {
+    let mix = Mix::new(&[(Operation::Get, 0.5), (Operation::Insert, 0.5)]).unwrap();
+    Workload { mix, distribution: Distribution::Latest { theta: 0.99 }, ..workload() }
 }
 
 fn part(index: u64) -> Part {
     Part { index, count: 8, in_flight_max: 4 }
 }
 
-type Owned = (Operation, u64, Vec<u8>, Vec<u8>);
+#[derive(Debug, PartialEq)]
+struct Owned {
+    operation: Operation,
+    key_index: u64,
+    key: Vec<u8>,
+    value: Vec<u8>,
+}
 
 fn draw(generator: &mut Generator, count: usize) -> Vec<Owned> {
-    (0..count)
-        .map(|_| {
-            let it = generator.draw();
-            (it.operation, it.key_index, it.key.to_vec(), it.value.to_vec())
-        })
-        .collect()
+    let next = |_| {
+        let Request { operation, key_index, key, value, .. } = generator.draw();
+        Owned { operation, key_index, key: key.to_vec(), value: value.to_vec() }
+    };
+    (0..count).map(next).collect()
 }
 
 #[test]
@@ -51,9 +48,9 @@ fn seed_and_a_stream_determine_every_request() {
 #[test]
 fn read_fraction_and_value_sizes_match_options() {
     let requests = draw(&mut workload().requests(part(0)), 100_000);
-    let reads = requests.iter().filter(|it| it.0 == Operation::Get).count();
+    let reads = requests.iter().filter(|it| it.operation == Operation::Get).count();
     assert!(reads.abs_diff(25_000) < 1000, "{reads}");
-    for (operation, _, key, value) in &requests {
+    for Owned { operation, key, value, .. } in &requests {
         assert_eq!(key.len(), 16);
         match operation {
             Operation::Get => assert!(value.is_empty()),
@@ -61,7 +58,7 @@ fn read_fraction_and_value_sizes_match_options() {
         }
     }
     for bytes in [8, 32] {
-        assert!(requests.iter().any(|it| it.3.len() == bytes));
+        assert!(requests.iter().any(|it| it.value.len() == bytes));
     }
 }
 
@@ -73,8 +70,8 @@ fn loading_writes_every_key_once() {
         let range = workload.loading_range(part, 3);
         let count = usize::try_from(range.end - range.start).unwrap();
         let requests = draw(&mut workload.loading(range), count);
-        assert!(requests.iter().all(|it| it.0 == Operation::Set));
-        keys.extend(requests.into_iter().map(|it| it.2));
+        assert!(requests.iter().all(|it| it.operation == Operation::Set));
+        keys.extend(requests.into_iter().map(|it| it.key));
     }
     let all: Vec<Vec<u8>> = (0..1000).map(|key| format!("key:{key:012}").into_bytes()).collect();
     assert_eq!(keys, all);
@@ -85,7 +82,7 @@ fn values_do_not_repeat() {
     let value_sizes = Sizes::Uniform(16, 32);
     let workload = Workload { value_sizes, ..workload() };
     let values: BTreeSet<Vec<u8>> =
-        draw(&mut workload.loading(0..1000), 1000).into_iter().map(|it| it.3).collect();
+        draw(&mut workload.loading(0..1000), 1000).into_iter().map(|it| it.value).collect();
     assert_eq!(values.len(), 1000);
 }
 
@@ -102,13 +99,12 @@ fn drawn_requests_are_repeatable() {
 
 #[test]
 fn threads_insert_distinct_keys_and_read_existing() {
-    let mix = Mix::new(&[(Operation::Get, 0.5), (Operation::Insert, 0.5)]).unwrap();
-    let distribution = Distribution::Latest { theta: 0.99 };
-    let workload = Workload { mix, distribution, ..workload() };
+    let workload = insert_workload();
     let mut inserted = BTreeSet::new();
     for index in 0..8 {
         let mut own = Vec::new();
-        for (operation, key, ..) in draw(&mut workload.requests(part(index)), 1000) {
+        let requests = draw(&mut workload.requests(part(index)), 1000);
+        for Owned { operation, key_index: key, .. } in requests {
             if operation == Operation::Insert {
                 assert!(inserted.insert(key), "{key} twice");
                 own.push(key);
@@ -125,13 +121,10 @@ fn threads_insert_distinct_keys_and_read_existing() {
 
 #[test]
 fn newest_keys_are_read_most() {
-    let mix = Mix::new(&[(Operation::Get, 0.5), (Operation::Insert, 0.5)]).unwrap();
-    let distribution = Distribution::Latest { theta: 0.99 };
-    let workload = Workload { mix, distribution, ..workload() };
-    let mut generator = workload.requests(Part { index: 0, count: 1, in_flight_max: 0 });
+    let mut generator = insert_workload().requests(Part { index: 0, count: 1, in_flight_max: 0 });
     let mut newest = 999;
     let (mut reads, mut of_newest) = (0, 0);
-    for (operation, key, ..) in draw(&mut generator, 20_000) {
+    for Owned { operation, key_index: key, .. } in draw(&mut generator, 20_000) {
         if operation == Operation::Insert {
             newest = key;
         } else {
@@ -140,10 +133,8 @@ fn newest_keys_are_read_most() {
         }
     }
     // The expected fraction is 1 / zeta(1000, 0.99) = 1 / 7.7.
-    assert!(
-        (f64::from(of_newest) / f64::from(reads) - 0.13).abs() < 0.02,
-        "{of_newest} of {reads}"
-    );
+    let fraction = f64::from(of_newest) / f64::from(reads);
+    assert!((fraction - 0.13).abs() < 0.02, "{of_newest} of {reads}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Generates the values to write.
 //!
-//! A value is identified by a number and a length, so it does not have to be stored if it is sent
+//! A value is identified by a seed and a length, so it does not have to be stored if it is sent
 //! later, as in the second half of a read-modify-write. By default it is a slice at a random offset
 //! in a pool of random bytes. This is nearly free, and a single value is incompressible. A store
 //! that deduplicates *across* values can still find repetition; with `distinct`, the bytes of every
@@ -18,11 +18,9 @@ const POOL_STREAM: u64 = 1 << 33;
 
 /// Identifies a value, whose bytes can be regenerated at any time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ValueId {
-    /// The number from which the bytes are derived.
-    pub number: u64,
-    /// The length in bytes.
-    pub len: u32,
+pub(super) struct ValueId {
+    pub(super) number: u64,
+    pub(super) len: u32,
 }
 
 #[derive(Clone, Debug)]
@@ -48,7 +46,7 @@ impl Values {
             Rng::with_seed(id.number).fill(&mut self.pool[..len]);
             return &self.pool[..len];
         }
-        // The remainder is less than `POOL_STARTS`, so the cast is lossless.
+        // The remainder is small, so the cast is lossless.
         let start = (id.number % POOL_STARTS as u64) as usize;
         &self.pool[start..start + len]
     }

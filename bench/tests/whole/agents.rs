@@ -1,44 +1,25 @@
 //! Tests of load agents and of `--like`.
 
-use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, Command, Output, Stdio};
+use std::io::Write;
+use std::net::TcpStream;
+use std::process::{Command, Output};
 
 use gridkv::Engine;
 use serde_json::Value;
 
+use crate::program::{Daemon, binary};
+
 const TOKEN: &str = "sixteen letters!";
 
 fn program(token: &str, line: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_gridkv-bench"));
-    command.args(line.split(' ')).env("GRIDKV_BENCH_TOKEN", token).stdin(Stdio::null());
+    let mut command = binary();
+    command.args(line.split(' ')).env("GRIDKV_BENCH_TOKEN", token);
     command
 }
 
 fn json(output: &Output) -> Value {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
-}
-
-struct Agent {
-    child: Child,
-    address: String,
-}
-
-impl Agent {
-    fn start() -> Self {
-        let mut child =
-            program(TOKEN, "agent --listen 127.0.0.1:0").stdout(Stdio::piped()).spawn().unwrap();
-        let mut line = String::new();
-        BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
-        Self { child, address: line.trim().trim_start_matches("listening at ").to_owned() }
-    }
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 /// Starts an in-process node and returns it with its address.
@@ -49,51 +30,43 @@ fn node() -> (Engine, String) {
 
 #[test]
 fn agents_share_load_and_reject_wrong_token() {
-    let ((engine, address), agents) = (node(), [Agent::start(), Agent::start()]);
-    std::net::TcpStream::connect(&agents[0].address)
-        .unwrap()
-        .write_all(b"GET / HTTP/1.1\r\n")
-        .unwrap();
+    let (engine, address) = node();
+    let agents = [(); 2].map(|()| Daemon::spawn(&mut program(TOKEN, "agent")));
+    // An invalid job must not stop the agent.
+    TcpStream::connect(&agents[0].address).unwrap().write_all(b"GET / HTTP/1.1\r\n").unwrap();
     let line = format!(
-        "run {address} --mix insert=1 --keys 1 -n 1001 --rate 20000 --warmup 0s --json - --agent {} --agent {}",
+        "run {address} --mix insert=1 --keys 1 -n 1001 --rate 20000 --warmup 0s --json - --agent \
+         {} --agent {}",
         agents[0].address, agents[1].address
     );
     let refused = program("another token, as long", &line).output().unwrap();
-    assert!(
-        String::from_utf8_lossy(&refused.stderr).contains("GRIDKV_BENCH_TOKEN does not match"),
-        "{refused:?}"
-    );
+    let stderr = String::from_utf8_lossy(&refused.stderr);
+    assert!(stderr.contains("GRIDKV_BENCH_TOKEN does not match"), "{refused:?}");
     let metrics = &json(&program(TOKEN, &line).output().unwrap())["figures"];
     assert_eq!([&metrics["requests"], &metrics["latency"]["count"]], [1001, 1001]);
-    assert_eq!(
-        engine.handle().blocking().stats().unwrap().key_count,
-        1001,
-        "no agent repeats the other's requests"
-    );
+    let key_count = engine.handle().blocking().stats().unwrap().key_count;
+    assert_eq!(key_count, 1001, "no agent repeats the other's requests");
     assert!(!program("short", "agent --listen 127.0.0.1:0").output().unwrap().status.success());
 }
 
 #[test]
 fn like_derives_workload_from_a_running_node() {
     let (_engine, address) = node();
-    json(&program("", &format!("run {address} --load --keys 300 --key-size 20 --value-size 500 --reads 1 -n 900 --warmup 0s --json -")).output().unwrap());
+    let load = "--load --keys 300 --key-size 20 --value-size 500 --reads 1 -n 900 --warmup 0s";
+    json(&program("", &format!("run {address} {load} --json -")).output().unwrap());
     let like = |options: &str| {
         let line =
             format!("run embedded --like redis://{address} -n 10 --warmup 0s --json -{options}");
         json(&program("", &line).output().unwrap())["workload"].clone()
     };
     let found = like("");
-    assert_eq!(
-        (&found["keys"], &found["key_bytes"], &found["value_bytes"]),
-        (&300.into(), &"20".into(), &"500".into())
-    );
-    assert_eq!(
-        (&found["mix"][0]["operation"], &found["mix"][0]["share"]),
-        (&"get".into(), &0.75.into())
-    );
+    assert_eq!(found["keys"], 300);
+    assert_eq!(found["key_bytes"], "20");
+    assert_eq!(found["value_bytes"], "500");
+    assert_eq!(found["mix"][0]["operation"], "get");
+    assert_eq!(found["mix"][0]["share"], 0.75);
     let given = like(" --keys 7 --reads 0");
-    assert_eq!(
-        (&given["keys"], &given["mix"][0]["operation"], &given["value_bytes"]),
-        (&7.into(), &"set".into(), &"500".into())
-    );
+    assert_eq!(given["keys"], 7);
+    assert_eq!(given["mix"][0]["operation"], "set");
+    assert_eq!(given["value_bytes"], "500");
 }

@@ -1,11 +1,9 @@
 //! Tests that invalid input and failures produce a one-line error and a non-zero exit status.
 
-use crate::program::{Run, await_load, bench, started};
-use crate::responder::command;
 use rustix::process::{Signal, kill_process};
 
-/// Options for short measurements.
-const SMALL: &str = "--keys 100 --warmup 10ms --duration 50ms -c 2 --server-start-timeout 5s";
+use crate::program::{Run, SHORT_RUN, await_load, bench, started};
+use crate::responder::command;
 
 fn run(line: &str) -> Run {
     bench("none", &[], line)
@@ -64,7 +62,7 @@ fn protocol_mismatch_is_reported() {
     // The responder speaks RESP, not the memcached protocol.
     let server = command("other", "");
     let arguments = ["run", "memcached://127.0.0.1:{port}", "--cmd", &server];
-    bench("other", &arguments, SMALL).fails_with("127.0.0.1:");
+    bench("other", &arguments, SHORT_RUN).fails_with("127.0.0.1:");
 }
 
 #[test]
@@ -72,7 +70,7 @@ fn excess_errors_fail_but_still_report_results() {
     // The reply to `WAIT` is not a number, so every write counts as an error.
     let server = command("errors", "");
     let arguments = ["run", "resp://127.0.0.1:{port}?wait=1", "--cmd", &server];
-    let line = format!("{SMALL} --reads 0.5 --json -").replace("--duration 50ms", "-n 200");
+    let line = format!("{SHORT_RUN} --reads 0.5 --json -").replace("--duration 50ms", "-n 200");
     let failed = bench("errors", &arguments, &line);
     failed.fails_with("of the requests failed, --errors-max is 1 %");
     let metrics = &failed.json()["figures"];
@@ -85,7 +83,7 @@ fn excess_errors_fail_but_still_report_results() {
 fn server_crash_leaves_a_partial_result() {
     let server = command("dying", "die-after=3000");
     let arguments = ["run", "--cmd", &server];
-    let line = format!("{SMALL} --json -").replace("50ms", "20s");
+    let line = format!("{SHORT_RUN} --json -").replace("50ms", "20s");
     let failed = bench("dying", &arguments, &line);
     failed.fails_with("failed during the run");
     let report = failed.json();
@@ -97,7 +95,7 @@ fn server_crash_leaves_a_partial_result() {
 #[test]
 fn signal_leaves_a_partial_measurement() {
     let server = command("long", "");
-    let line = format!("{SMALL} --json -").replace("50ms", "600s");
+    let line = format!("{SHORT_RUN} --json -").replace("50ms", "600s");
     let failed = started("long", &["run", "--cmd", &server], &line, |program| {
         await_load("long");
         kill_process(program, Signal::INT).unwrap();

@@ -1,6 +1,7 @@
 //! Helpers for running the `gridkv-bench` binary.
 
-use std::process::{Command, Output, Stdio};
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::process::Pid;
@@ -8,11 +9,42 @@ use serde_json::Value;
 
 use crate::responder::running;
 
+pub(crate) const SHORT_RUN: &str =
+    "--keys 100 --warmup 10ms --duration 50ms -c 2 --server-start-timeout 5s";
+
+pub(crate) fn binary() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_gridkv-bench"));
+    command.stdin(Stdio::null()).stdout(Stdio::piped());
+    command
+}
+
+/// An `agent` or `respond` process on a free port. It is killed on drop.
+pub(crate) struct Daemon {
+    child: Child,
+    pub(crate) address: String,
+}
+
+impl Daemon {
+    pub(crate) fn spawn(command: &mut Command) -> Self {
+        let mut child = command.args(["--listen", "127.0.0.1:0"]).spawn().unwrap();
+        let mut line = String::new();
+        BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        Self { child, address: line.trim().trim_start_matches("listening at ").to_owned() }
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
 /// A finished run of the binary, and the directory for its servers.
 pub(crate) struct Run {
     pub(crate) output: Output,
     directory: tempfile::TempDir,
-    mark: String,
+    tag: String,
 }
 
 impl Run {
@@ -44,37 +76,35 @@ impl Run {
     }
 
     pub(crate) fn leaves_nothing(&self) {
-        assert_eq!(running(&self.mark), Vec::<u32>::new());
+        assert_eq!(running(&self.tag), Vec::<u32>::new());
         assert!(std::fs::read_dir(self.directory.path()).unwrap().next().is_none());
     }
 }
 
 /// Runs the binary with `arguments`, which may contain spaces, and the space-separated options in
 /// `line`.
-pub(crate) fn bench(mark: &str, arguments: &[&str], line: &str) -> Run {
-    started(mark, arguments, line, |_| {})
+pub(crate) fn bench(tag: &str, arguments: &[&str], line: &str) -> Run {
+    started(tag, arguments, line, |_| {})
 }
 
 /// Like `bench`, but calls `meanwhile` while the binary is running.
 pub(crate) fn started(
-    mark: &str,
+    tag: &str,
     arguments: &[&str],
     line: &str,
     meanwhile: impl FnOnce(Pid),
 ) -> Run {
     let directory = tempfile::tempdir().unwrap();
-    let mut program = Command::new(env!("CARGO_BIN_EXE_gridkv-bench"));
-    program.args(arguments).args(line.split_ascii_whitespace());
-    program.arg("--dir").arg(directory.path());
-    program.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let child = program.spawn().unwrap();
+    let mut command = binary();
+    command.args(arguments).args(line.split_ascii_whitespace());
+    let child = command.arg("--dir").arg(directory.path()).stderr(Stdio::piped()).spawn().unwrap();
     meanwhile(Pid::from_child(&child));
-    Run { output: child.wait_with_output().unwrap(), directory, mark: mark.to_owned() }
+    Run { output: child.wait_with_output().unwrap(), directory, tag: tag.to_owned() }
 }
 
-/// Waits until the responders tagged with `mark` have used 0.1 s of CPU time in total, which only
+/// Waits until the responders tagged with `tag` have used 0.1 s of CPU time in total, which only
 /// load can cause.
-pub(crate) fn await_load(mark: &str) {
+pub(crate) fn await_load(tag: &str) {
     let ticks = |id: &u32| -> u64 {
         let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
         let fields = stat.rsplit_once(')').map_or("", |it| it.1).split_ascii_whitespace();
@@ -83,9 +113,13 @@ pub(crate) fn await_load(mark: &str) {
         fields.skip(11).take(2).filter_map(|it| it.parse::<u64>().ok()).sum()
     };
     let enough = rustix::param::clock_ticks_per_second() / 10;
+    await_condition(|| running(tag).iter().map(ticks).sum::<u64>() >= enough);
+}
+
+pub(crate) fn await_condition(holds: impl Fn() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(20);
-    while running(mark).iter().map(ticks).sum::<u64>() < enough {
-        assert!(Instant::now() < deadline);
+    while !holds() {
+        assert!(Instant::now() < deadline, "timed out");
         std::thread::sleep(Duration::from_millis(10));
     }
 }

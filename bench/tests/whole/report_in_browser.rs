@@ -3,8 +3,8 @@
 //! If no browser is on the path, these tests print a notice and pass, unless `REQUIRE_BROWSER` is
 //! set. `KEEP_PAGE=<file>` saves the page that contains every kind of content.
 
-use std::io::{self, BufRead as _, Write as _};
-use std::path::{Path, PathBuf};
+use std::io::{self, Write as _};
+use std::path::PathBuf;
 use std::process::{self, Child, Stdio};
 use std::sync::Once;
 use std::time::{Duration, Instant};
@@ -21,12 +21,15 @@ use gridkv_bench::report::{ClusterReport, Code, Report as _, RunMetrics, Setting
 use gridkv_bench::timeline::Timeline;
 use gridkv_bench::workload::Operation;
 
+use crate::program::{Daemon, binary};
+
 const BROWSERS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 
 /// Timeout after which an unresponsive browser is killed and the test fails.
 const DEADLINE: Duration = Duration::from_secs(120);
 
-const HOSTILE: &str = "-ERR </script><script>throw 1</script> <img src=http://192.0.2.1/x.png onerror='a()'> \"&\u{1b}[31m";
+const HOSTILE: &str = "-ERR </script><script>throw 1</script> <img src=http://192.0.2.1/x.png \
+    onerror='a()'> \"&\u{1b}[31m";
 
 /// The DOM and console output of a loaded page.
 struct Seen {
@@ -40,12 +43,10 @@ fn browser() -> Option<PathBuf> {
         .flat_map(|directory| BROWSERS.map(|name| directory.join(name)))
         .find(|it| it.is_file());
     if found.is_none() {
-        assert!(
-            std::env::var_os("REQUIRE_BROWSER").is_none(),
-            "a browser is required: {BROWSERS:?}"
-        );
-        static SAID: Once = Once::new();
-        SAID.call_once(|| {
+        let is_required = std::env::var_os("REQUIRE_BROWSER").is_some();
+        assert!(!is_required, "a browser is required: {BROWSERS:?}");
+        static NOTICE: Once = Once::new();
+        NOTICE.call_once(|| {
             let _ = writeln!(io::stderr(), "SKIPPED: none of {BROWSERS:?} is installed");
         });
     }
@@ -66,12 +67,8 @@ fn seen_at(html: &str, width: u32) -> Option<Seen> {
     let mut child = process::Command::new(browser)
         .args(["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"])
         .args(["--no-first-run", "--disable-background-networking", "--disable-component-update"])
-        .args([
-            "--enable-logging=stderr",
-            "--v=0",
-            &format!("--window-size={width},1600"),
-            "--dump-dom",
-        ])
+        .args(["--enable-logging=stderr", "--v=0", "--dump-dom"])
+        .arg(format!("--window-size={width},1600"))
         .arg(format!("--user-data-dir={}", directory.path().join("profile").display()))
         .arg(format!("file://{}", page.display()))
         .stdin(Stdio::null())
@@ -210,23 +207,12 @@ fn hostile_plot() -> Plot {
 }
 
 fn tables() -> [Table; 2] {
-    let words = |it: &[&str]| it.iter().map(|it| (*it).to_owned()).collect::<Vec<_>>();
-    let header =
-        words(&["latency (ms)", "count", "mean", "p50", "p90", "p99", "p99.9", "p99.99", "max"]);
+    let cells = |line: &str| line.split('|').map(str::to_owned).collect::<Vec<_>>();
+    let header = cells("latency (ms)|count|mean|p50|p90|p99|p99.9|p99.99|max");
     let rows = vec![
-        words(&[
-            "get",
-            "12 345 678",
-            "0.104",
-            "0.091",
-            "0.152",
-            "0.287",
-            "0.801",
-            "2.113",
-            "9.420",
-        ]),
-        words(&["set", "1 234 567", "0.251", "0.200", "0.402", "1.201", "3.007", "8.114", "21.01"]),
-        words(&[HOSTILE, "-"]),
+        cells("get|12 345 678|0.104|0.091|0.152|0.287|0.801|2.113|9.420"),
+        cells("set|1 234 567|0.251|0.200|0.402|1.201|3.007|8.114|21.01"),
+        cells(&format!("{HOSTILE}|-")),
     ];
     let full = Table { caption: "Latencies".to_owned(), header: header.clone(), rows };
     [full, Table { caption: "Nothing".to_owned(), header, rows: Vec::new() }]
@@ -240,21 +226,34 @@ fn everything() -> Page {
     let heading = |it: &str| Section::Heading(it.to_owned());
     Page {
         title: "GridKV under load".to_owned(),
-        command: "gridkv-bench run --target resp:127.0.0.1:6379 --keys 1000000 --reads 0.9 --rate 500000 --connections 64 --pipeline 8 --html report.html".to_owned(),
+        command: "gridkv-bench run --target resp:127.0.0.1:6379 --keys 1000000 --reads 0.9 --rate \
+            500000 --connections 64 --pipeline 8 --html report.html"
+            .to_owned(),
         answer: vec!["GridKV answered 500,000 requests per second.".to_owned(), HOSTILE.to_owned()],
         facts: vec![
             fact("machine", "a CPU of some make, 16 CPUs, Linux 6.1, load average 0.12"),
-            fact("workload", "90 % GET, others SET; 1000000 keys of 16 B, zipfian 0.99; values of 64 to 1024 B; seed 42"),
+            fact(
+                "workload",
+                "90 % GET, others SET; 1000000 keys of 16 B, zipfian 0.99; values of \
+                64 to 1024 B; seed 42",
+            ),
             fact("first error", HOSTILE),
         ],
         notes: vec![
             Code::Sampled.note("One request in 16 was timed."),
-            Code::GeneratorLimit.note("Load threads were busy for 97 % of the time: they may be what was measured."),
+            Code::GeneratorLimit.note(
+                "Load threads were busy for 97 % of the time: they may be \
+                what was measured.",
+            ),
             Code::TooManyErrors.note(HOSTILE),
         ],
         sections: vec![
             heading("Over time"),
-            Section::Text("Each point is a fifth of a second.\nGaps are where nothing was measured.".to_owned()),
+            Section::Text(
+                "Each point is a fifth of a second.\nGaps are where nothing was \
+                measured."
+                    .to_owned(),
+            ),
             Section::Plot(time_line()),
             heading("Latencies"),
             Section::Table(full),
@@ -276,7 +275,7 @@ const DRAWN_COUNT: usize = 4;
 fn page_with_all_content_loads_without_errors() {
     let html = render(&everything());
     if let Some(path) = std::env::var_os("KEEP_PAGE") {
-        std::fs::write(Path::new(&path), &html).unwrap();
+        std::fs::write(path, &html).unwrap();
     }
     let Some(seen) = seen(&html) else { return };
     assert_eq!(problems(&seen, DRAWN_COUNT), Vec::<String>::new());
@@ -380,60 +379,31 @@ fn page_fits_into_500_pixels() {
     assert!(seen.dom.contains("<title>500 0</title>"), "{:?}", seen.dom.split("title>").nth(1));
 }
 
-/// A `gridkv-bench respond` process, which is killed on drop.
-struct Responder {
-    child: Child,
-    address: String,
-}
-
-impl Responder {
-    fn start() -> Self {
-        let mut child = process::Command::new(env!("CARGO_BIN_EXE_gridkv-bench"))
-            .args(["respond", "--listen", "127.0.0.1:0"])
-            .stdin(Stdio::null())
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("the responder starts");
-        let mut line = String::new();
-        let stdout = child.stdout.as_mut().expect("its output is a pipe");
-        io::BufReader::new(stdout).read_line(&mut line).expect("it says where it listens");
-        let address = line.trim().trim_start_matches("listening at ").to_owned();
-        Self { child, address: format!("resp://{address}") }
-    }
-}
-
-impl Drop for Responder {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+fn start_responder() -> Daemon {
+    Daemon::spawn(binary().arg("respond"))
 }
 
 /// Runs a short benchmark and returns its HTML report.
-fn page_of(arguments: &[&str]) -> String {
+fn page_of(line: &str) -> String {
     let directory = tempfile::tempdir().expect("a directory for the page");
     let page = directory.path().join("page.html");
-    let output = process::Command::new(env!("CARGO_BIN_EXE_gridkv-bench"))
-        .args(arguments)
-        .args(["--keys", "1000", "--warmup", "50ms"])
-        .args(["--html".as_ref(), page.as_os_str()])
-        .stdin(Stdio::null())
-        .output()
-        .expect("the binary starts");
+    let mut command = binary();
+    command.args(line.split(' ')).args(["--keys", "1000", "--warmup", "50ms"]);
+    let output = command.arg("--html").arg(&page).output().unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     std::fs::read_to_string(&page).unwrap_or_else(|_| panic!("no page: {stderr}"))
 }
 
 /// Checks that a page loads without errors and contains the given plots and phrases.
-fn assert_page(html: &str, plot_titles: &[&str], words: &[&str]) {
+fn assert_page(html: &str, plot_titles: &[&str], phrases: &[&str]) {
     let Some(seen) = seen(html) else { return };
     assert_eq!(problems(&seen, plot_titles.len()), Vec::<String>::new());
-    assert!(!seen.dom.contains("class=\"empty\""), "a plot of nothing");
+    assert!(!seen.dom.contains("class=\"empty\""), "a plot is empty");
     for title in plot_titles {
         assert!(seen.dom.contains(&format!("<figcaption>{title}</figcaption>")), "{title}");
     }
-    for words in words {
-        assert!(seen.dom.contains(words), "{words}");
+    for phrase in phrases {
+        assert!(seen.dom.contains(phrase), "{phrase}");
     }
 }
 
@@ -442,23 +412,22 @@ const RUN_PLOTS: [&str; 4] =
 
 #[test]
 fn page_of_a_run_loads() {
-    let html = page_of(&["run", "in-core", "--duration", "3s"]);
+    let html = page_of("run in-core --duration 3s");
     assert_page(&html, &RUN_PLOTS, &["The engine ran in-process", "One request in 64"]);
 }
 
 #[test]
 fn page_of_an_open_loop_shows_service_time() {
-    let responder = Responder::start();
-    let html = page_of(&["run", &responder.address, "--rate", "2000", "--duration", "3s"]);
+    let responder = start_responder();
+    let html = page_of(&format!("run {} --rate 2000 --duration 3s", responder.address));
     let words = ["service time, from the actual start", "send delay", "Client and server"];
     assert_page(&html, &RUN_PLOTS, &words);
 }
 
 #[test]
 fn page_of_a_comparison_loads() {
-    let responder = Responder::start();
-    let html =
-        page_of(&["compare", "in-core", &responder.address, "--pairs", "5", "--duration", "1s"]);
+    let responder = start_responder();
+    let html = page_of(&format!("compare in-core {} --pairs 5 --duration 1s", responder.address));
     let plots = [
         "Latency by percentile, all runs of each target combined",
         "Throughput of each pair",
@@ -470,23 +439,15 @@ fn page_of_a_comparison_loads() {
 
 #[test]
 fn page_of_a_sweep_loads() {
-    let responder = Responder::start();
-    let sweep = [
-        "sweep",
-        &responder.address,
-        "--duration",
-        "1s",
-        "--rounds",
-        "2",
-        "--knob",
-        "pipeline=1,16",
-    ];
+    let responder = start_responder();
+    let sweep =
+        format!("sweep {} --duration 1s --rounds 2 --knob pipeline=1,16", responder.address);
     let plots = ["Throughput by pipeline", "Latency by pipeline", "Server CPU time by pipeline"];
     let throughput = "p99 by throughput";
     let html = page_of(&sweep);
     assert_page(&html, &[&plots[..], &[throughput]].concat(), &["best"]);
 
-    let two = page_of(&[&sweep[..], &["--knob", "connections=1,2"]].concat());
+    let two = page_of(&format!("{sweep} --knob connections=1,2"));
     let plots = ["Throughput by", "p50 by", "p99 by", "p99.9 by", "Server CPU time by"];
     let plots = plots.map(|it| format!("{it} pipeline"));
     let plots: Vec<&str> = plots.iter().map(String::as_str).chain([throughput]).collect();
@@ -495,12 +456,10 @@ fn page_of_a_sweep_loads() {
 
 #[test]
 fn page_of_a_knee_search_loads() {
-    let responder = Responder::start();
-    let knee = ["--knee", "1s", "--knee-start", "500", "--knee-precision", "1"];
+    let responder = start_responder();
     // With one connection, few points are needed before the connection or the generator saturates.
-    let sweep =
-        ["sweep", &responder.address, "--duration", "50ms", "--connections", "1", "--rounds", "2"];
-    let html = page_of(&[&sweep[..], &knee].concat());
+    let sweep = format!("sweep {} --duration 50ms --connections 1 --rounds 2", responder.address);
+    let html = page_of(&format!("{sweep} --knee 1s --knee-start 500 --knee-precision 1"));
     assert_page(&html, &["p99.9 by offered load"], &["bound", " sustains "]);
 }
 
@@ -515,11 +474,8 @@ fn cluster_report() -> ClusterReport {
         let answer = if is_away { RequestOutcome::Unanswered } else { RequestOutcome::Done };
         let response = Duration::from_micros(if is_away { 90_000 } else { 200 + index % 7 });
         let ended_at = timeline.origin() + Duration::from_millis(index);
-        recorder.record_sample(
-            Operation::Get,
-            Sample { ended_at, response, service: None },
-            answer,
-        );
+        let sample = Sample { ended_at, response, service: None };
+        recorder.record_sample(Operation::Get, sample, answer);
     }
     recorder.flush();
     let window = Duration::from_secs(2);

@@ -1,6 +1,6 @@
 //! A minimal test server: the test binary, executed again with a port in its environment.
 //!
-//! It stores no data, and every read finds a value. The mode (`manner`) selects further behavior:
+//! It stores no data, and every read finds a value. The mode selects further behavior:
 //! `exit` immediately, `deaf` (never listen), `mute` (never reply), `die-after=N` requests, or
 //! `busy-us=N` to spend N microseconds on each request, one request at a time.
 
@@ -12,40 +12,38 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 const PORT: &str = "RESPONDER_PORT";
-const MANNER: &str = "RESPONDER_MANNER";
-pub(crate) const MARK: &str = "RESPONDER_MARK";
+const MODE: &str = "RESPONDER_MODE";
+pub(crate) const TAG: &str = "RESPONDER_TAG";
 
-/// Returns a command line that starts a responder. `mark` distinguishes it from those of other
+/// Returns a command line that starts a responder. `tag` distinguishes it from those of other
 /// tests.
-pub(crate) fn command(mark: &str, manner: &str) -> String {
+pub(crate) fn command(tag: &str, mode: &str) -> String {
     let program = std::env::current_exe().unwrap();
     let program = program.display();
     let test = "responder::serves_when_asked";
-    format!(
-        "env {PORT}={{port}} {MANNER}={manner} {MARK}=.{mark}. {program} --exact {test} --nocapture"
-    )
+    format!("env {PORT}={{port}} {MODE}={mode} {TAG}=.{tag}. {program} --exact {test} --nocapture")
 }
 
-/// Returns the PIDs of the running responders tagged with `mark`.
-pub(crate) fn running(mark: &str) -> Vec<u32> {
-    let mark = format!("{MARK}=.{mark}.");
+/// Returns the PIDs of the running responders tagged with `tag`.
+pub(crate) fn running(tag: &str) -> Vec<u32> {
+    let tag = format!("{TAG}=.{tag}.");
     let ids = std::fs::read_dir("/proc").unwrap().flatten();
     let ids = ids.filter_map(|it| it.file_name().to_str()?.parse().ok());
-    let has_mark = |id: &u32| {
+    let has_tag = |id: &u32| {
         let environment = std::fs::read(format!("/proc/{id}/environ")).unwrap_or_default();
         let stat = std::fs::read_to_string(format!("/proc/{id}/stat")).unwrap_or_default();
-        environment.split(|it| *it == 0).any(|it| it == mark.as_bytes()) && !stat.contains(") Z")
+        environment.split(|it| *it == 0).any(|it| it == tag.as_bytes()) && !stat.contains(") Z")
     };
-    ids.filter(has_mark).collect()
+    ids.filter(has_tag).collect()
 }
 
 /// Runs a responder if the environment requests one. Otherwise this test does nothing.
 #[test]
 fn serves_when_asked() {
     let Ok(port) = std::env::var(PORT) else { return };
-    let manner = std::env::var(MANNER).unwrap();
-    let number = |name: &str| -> Option<u64> { manner.strip_prefix(name)?.parse().ok() };
-    match manner.as_str() {
+    let mode = std::env::var(MODE).unwrap();
+    let number = |name: &str| -> Option<u64> { mode.strip_prefix(name)?.parse().ok() };
+    match mode.as_str() {
         "exit" => {
             std::io::stderr().write_all(b"out of luck\n").unwrap();
             std::process::exit(3);
@@ -56,7 +54,7 @@ fn serves_when_asked() {
     let listener = TcpListener::bind(("127.0.0.1", port.parse().unwrap())).unwrap();
     let busy = number("busy-us=").map(Duration::from_micros);
     let service = Service {
-        is_mute: manner == "mute",
+        is_mute: mode == "mute",
         left: AtomicU64::new(number("die-after=").unwrap_or(u64::MAX)),
         busy: busy.unwrap_or_default(),
         serial_lock: Mutex::new(()),

@@ -1,7 +1,7 @@
 //! The `scenario` command, and the scenarios in `bench/scenarios`.
 
 use crate::program::{Run, await_load, bench, started};
-use crate::responder::MARK;
+use crate::responder::TAG;
 
 /// A section that starts a responder, tagged with its address so that it can be found afterwards.
 const RESPONDER: &str = r#"
@@ -11,7 +11,7 @@ requests = 5
 name = "first"
 [[section.step]]
 name = "server"
-start = "env MARK=.ADDRESS. ${bench} respond --listen ADDRESS"
+start = "env TAG=.ADDRESS. ${bench} respond --listen ADDRESS"
 [[section.step]]
 until = "${bench} run ADDRESS -n 1 --warmup 0s"
 [[section.step]]
@@ -22,7 +22,7 @@ bench = "run ADDRESS -n ${requests} -P ${depth} --reads ${mix.reads} --warmup 0s
 
 fn scenario_file(address: &str, source: &str) -> tempfile::NamedTempFile {
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, source.replace("ADDRESS", address).replace("MARK", MARK)).unwrap();
+    std::fs::write(&file, source.replace("ADDRESS", address).replace("TAG", TAG)).unwrap();
     file
 }
 

@@ -2,32 +2,25 @@
 //!
 //! The servers are instances of this test binary; see `responder`.
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use crate::program::{await_load, bench, started};
-use crate::responder::{command, running};
 use rustix::process::{Signal, kill_process};
 
-/// Waits until `count` responders tagged with `mark` are running.
-fn await_running(mark: &str, count: usize) {
-    let deadline = Instant::now() + Duration::from_secs(20);
-    while running(mark).len() < count {
-        assert!(Instant::now() < deadline);
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
+use crate::program::{SHORT_RUN, await_condition, await_load, bench, started};
+use crate::responder::{command, running};
 
-/// Options for short measurements.
-const SMALL: &str = "--keys 100 --warmup 10ms --duration 50ms -c 2 --server-start-timeout 5s";
+/// Saves a shell script, and returns its file and a command that runs it with `{port}`.
+fn script_command(script: &str) -> (tempfile::NamedTempFile, String) {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, script.replace("{port}", "$1")).unwrap();
+    let line = format!("sh {} {{port}}", file.path().display());
+    (file, line)
+}
 
 #[test]
 fn server_is_started_loaded_and_stopped() {
-    let run = bench(
-        "plain",
-        &["run", "--cmd", &command("plain", "")],
-        &format!("{SMALL} --load --json -").replace("--duration 50ms", "-n 50"),
-    );
+    let line = format!("{SHORT_RUN} --load --json -").replace("--duration 50ms", "-n 50");
+    let run = bench("plain", &["run", "--cmd", &command("plain", "")], &line);
     run.succeeds();
     let report = run.json();
     assert_eq!(report["preparation"]["loading"]["keys"], 100);
@@ -37,10 +30,13 @@ fn server_is_started_loaded_and_stopped() {
 
 #[test]
 fn cpu_time_covers_all_server_processes() {
-    let (first, second) =
-        (command("several", ""), command("several", "").replace("{port}", "{port2}"));
-    let run =
-        bench("several", &["run", "--cmd", &first, "--cmd", &second], &format!("{SMALL} --json -"));
+    let first = command("several", "");
+    let second = first.replace("{port}", "{port2}");
+    let run = bench(
+        "several",
+        &["run", "--cmd", &first, "--cmd", &second],
+        &format!("{SHORT_RUN} --json -"),
+    );
     run.succeeds();
     let metrics = &run.json()["figures"];
     assert_eq!(metrics["server"]["process_ids"].as_array().unwrap().len(), 2);
@@ -50,11 +46,8 @@ fn cpu_time_covers_all_server_processes() {
 fn both_sides_of_comparison_are_started_and_stopped() {
     let server = command("sides", "");
     let arguments = ["compare", "--a-cmd", &server, "--b-cmd", &server];
-    let run = bench(
-        "sides",
-        &arguments,
-        &format!("{SMALL} --json -").replace("--duration 50ms", "-n 50"),
-    );
+    let line = format!("{SHORT_RUN} --json -").replace("--duration 50ms", "-n 50");
+    let run = bench("sides", &arguments, &line);
     run.succeeds();
     let report = run.json();
     let comparison = &report["comparison"];
@@ -65,7 +58,6 @@ fn both_sides_of_comparison_are_started_and_stopped() {
     assert!(name.starts_with("whole") && name.ends_with(" #2"), "{name}");
 }
 
-/// Returns true if a process is suspended by a signal.
 fn is_suspended(id: u32) -> bool {
     std::fs::read_to_string(format!("/proc/{id}/stat")).is_ok_and(|it| it.contains(") T "))
 }
@@ -74,11 +66,11 @@ fn is_suspended(id: u32) -> bool {
 fn idle_side_is_suspended() {
     let arguments =
         ["compare", "--a-cmd", &command("still-a", ""), "--b-cmd", &command("still-b", "")];
-    let run = started("still-a", &arguments, &format!("{SMALL} --pairs 10000"), |program| {
+    let run = started("still-a", &arguments, &format!("{SHORT_RUN} --pairs 10000"), |program| {
         let deadline = Instant::now() + Duration::from_secs(20);
-        let is_seen = |mark| running(mark).into_iter().any(is_suspended);
-        let are_seen = ["still-a", "still-b"].map(|mark| {
-            std::iter::repeat_with(|| is_seen(mark)).find(|it| *it || Instant::now() > deadline)
+        let is_seen = |tag| running(tag).into_iter().any(is_suspended);
+        let are_seen = ["still-a", "still-b"].map(|tag| {
+            std::iter::repeat_with(|| is_seen(tag)).find(|it| *it || Instant::now() > deadline)
         });
         kill_process(program, Signal::TERM).unwrap();
         assert_eq!(are_seen, [Some(true); 2]);
@@ -89,9 +81,9 @@ fn idle_side_is_suspended() {
 
 #[test]
 fn command_password_is_masked_in_output() {
-    for manner in ["", "exit"] {
-        let server = command("secret", manner).replacen("env", "env A_PASSWORD=s3cret", 1);
-        let run = bench("secret", &["run", "--cmd", &server], &format!("{SMALL} --json -"));
+    for mode in ["", "exit"] {
+        let server = command("secret", mode).replacen("env", "env A_PASSWORD=s3cret", 1);
+        let run = bench("secret", &["run", "--cmd", &server], &format!("{SHORT_RUN} --json -"));
         let output = run.stdout() + &run.stderr();
         assert!(output.contains("A_PASSWORD=***") && !output.contains("s3cret"), "{output}");
     }
@@ -112,35 +104,33 @@ fn invalid_server_options_print_one_error_line() {
     run("run --server-cpus 4000 --cmd no-{port}").fails_with("cannot start `no-");
 }
 
-/// The error for a server that exits immediately quotes its last output.
 #[test]
 fn early_exit_shows_the_last_output() {
-    let run = bench("exits", &["run", "--cmd", &command("exits", "exit")], SMALL);
+    let run = bench("exits", &["run", "--cmd", &command("exits", "exit")], SHORT_RUN);
     run.fails_with("exited before it was ready (exit status: 3); last output: ");
     run.fails_with("out of luck");
 }
 
 #[test]
 fn server_that_never_listens_is_stopped() {
-    let line =
-        format!("{SMALL} --server-start-timeout 300ms").replace("--server-start-timeout 5s", "");
+    let line = SHORT_RUN.replace("timeout 5s", "timeout 300ms");
     bench("deaf", &["run", "--cmd", &command("deaf", "deaf")], &line)
         .fails_with("was not ready within 0.3 s");
-    let mute = bench("mute", &["run", "--cmd", &command("mute", "mute")], SMALL);
+    let mute = bench("mute", &["run", "--cmd", &command("mute", "mute")], SHORT_RUN);
     mute.fails_with("no reply to PING");
 }
 
 #[test]
 fn failure_of_second_side_stops_the_first() {
     let (good, bad) = (command("second", ""), command("second", "exit"));
-    bench("second", &["compare", "--a-cmd", &good, "--b-cmd", &bad], SMALL)
+    bench("second", &["compare", "--a-cmd", &good, "--b-cmd", &bad], SHORT_RUN)
         .fails_with("out of luck");
 }
 
 #[test]
 fn server_crash_leaves_a_partial_comparison() {
     let (good, bad) = (command("dies", ""), command("dies", "die-after=3000"));
-    let line = format!("{SMALL} --pairs 100 --rate 5000 --arrivals fixed");
+    let line = format!("{SHORT_RUN} --pairs 100 --rate 5000 --arrivals fixed");
     let run = bench("dies", &["compare", "--a-cmd", &good, "--b-cmd", &bad], &line);
     run.fails_with("exited (exit status: 4); last output: ");
     run.fails_with("had enough");
@@ -150,11 +140,11 @@ fn server_crash_leaves_a_partial_comparison() {
 
 #[test]
 fn signal_leaves_a_partial_comparison() {
-    for (mark, signal) in [("term", Signal::TERM), ("int", Signal::INT)] {
-        let server = command(mark, "");
+    for (tag, signal) in [("term", Signal::TERM), ("int", Signal::INT)] {
+        let server = command(tag, "");
         let arguments = ["compare", "--a-cmd", &server, "--b-cmd", &server];
-        let run = started(mark, &arguments, &format!("{SMALL} --pairs 10000"), |program| {
-            await_load(mark);
+        let run = started(tag, &arguments, &format!("{SHORT_RUN} --pairs 10000"), |program| {
+            await_load(tag);
             kill_process(program, signal).unwrap();
         });
         run.fails_with("interrupted by a signal");
@@ -165,8 +155,8 @@ fn signal_leaves_a_partial_comparison() {
 #[test]
 fn signal_ends_the_wait_for_a_server() {
     let server = command("wait", "deaf");
-    let run = started("wait", &["run", "--cmd", &server], SMALL, |program| {
-        await_running("wait", 1);
+    let run = started("wait", &["run", "--cmd", &server], SHORT_RUN, |program| {
+        await_condition(|| !running("wait").is_empty());
         kill_process(program, Signal::TERM).unwrap();
     });
     run.fails_with("interrupted by a signal");
@@ -177,25 +167,19 @@ fn signal_ends_the_wait_for_a_server() {
 fn stubborn_server_is_killed_with_its_children() {
     let script =
         format!("trap '' TERM; {} & {}", command("stubborn", "deaf"), command("stubborn", ""));
-    let directory = tempfile::tempdir().unwrap();
-    let path: PathBuf = directory.path().join("server.sh");
-    std::fs::write(&path, script.replace("{port}", "$1")).unwrap();
-    let run =
-        bench("stubborn", &["run", "--cmd", &format!("sh {} {{port}}", path.display())], SMALL);
-    run.succeeds();
+    let (_file, line) = script_command(&script);
+    bench("stubborn", &["run", "--cmd", &line], SHORT_RUN).succeeds();
 }
 
-/// A server that daemonizes is rejected and killed.
 #[test]
 fn daemonizing_server_is_refused_and_ended() {
-    let script = format!("setsid {} &", command("daemon", "deaf"));
-    let directory = tempfile::tempdir().unwrap();
-    let path: PathBuf = directory.path().join("server.sh");
-    std::fs::write(&path, script.replace("{port}", "$1")).unwrap();
-    let line = format!("sh {} {{port}}", path.display());
-    let run = bench("daemon", &["run", "--cmd", &line], SMALL);
+    let (_file, line) = script_command(&format!("setsid {} &", command("daemon", "deaf")));
+    let run = bench("daemon", &["run", "--cmd", &line], SHORT_RUN);
     run.fails_with("exited before it was ready (exit status: 0)");
-    let twice =
-        bench("daemon", &["compare", "--a-cmd", &command("daemon", ""), "--b-cmd", &line], SMALL);
+    let twice = bench(
+        "daemon",
+        &["compare", "--a-cmd", &command("daemon", ""), "--b-cmd", &line],
+        SHORT_RUN,
+    );
     twice.fails_with("exited before it was ready (exit status: 0)");
 }

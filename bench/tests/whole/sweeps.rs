@@ -1,16 +1,16 @@
 //! Tests of sweeps with servers that the benchmark starts itself.
 
-use crate::program::{await_load, bench, started};
-use crate::responder::{command, running};
 use rustix::process::{Signal, kill_process};
 
-/// Options for short measurements.
-const SMALL: &str =
+use crate::program::{await_load, bench, started};
+use crate::responder::{command, running};
+
+const SHORT_RUN: &str =
     "--keys 100 --warmup 10ms --duration 100ms -c 2 --server-start-timeout 5s --rounds 2";
 
 #[test]
 fn each_combination_of_the_knobs_is_a_point() {
-    let line = format!("{SMALL} --load --knob pipeline=1..4*2 --knob keys=50,100 --json -");
+    let line = format!("{SHORT_RUN} --load --knob pipeline=1..4*2 --knob keys=50,100 --json -");
     let run = bench("grid", &["sweep", "--cmd", &command("grid", "")], &line);
     run.succeeds();
     let report = run.json();
@@ -33,7 +33,7 @@ fn each_combination_of_the_knobs_is_a_point() {
 #[test]
 fn changed_command_line_restarts_the_server() {
     let server = command("anew", "busy-us={cost}");
-    let line = format!("{SMALL} --load --knob cost=1,300 --knob pipeline=1,2 --json -");
+    let line = format!("{SHORT_RUN} --load --knob cost=1,300 --knob pipeline=1,2 --json -");
     let run = bench("anew", &["sweep", "--cmd", &server], &line);
     run.succeeds();
     let report = run.json();
@@ -49,7 +49,8 @@ fn capacity_of_a_slow_server_is_found() {
     // At 5 ms per request, the capacity is 200 requests per second for any arrival pattern.
     let server = command("knee", "busy-us=5000");
     let line = format!(
-        "{SMALL} --bound p50=30ms --knee-start 100 --knee-precision 0.3 --arrivals fixed --no-load --json -"
+        "{SHORT_RUN} --bound p50=30ms --knee-start 100 --knee-precision 0.3 --arrivals fixed \
+         --no-load --json -"
     )
     .replace("--duration 100ms", "--duration 300ms");
     let run =
@@ -58,14 +59,9 @@ fn capacity_of_a_slow_server_is_found() {
     let row = &run.json()["rows"][0];
     assert_eq!(row["searches"].as_array().unwrap().len(), 2);
     // A busy machine lowers the saturation point, possibly until no rate passes.
-    assert!(
-        row["rounds"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .all(|it| it["rate"].as_f64().is_none_or(|it| it < 260.0)),
-        "{row}"
-    );
+    for round in row["rounds"].as_array().unwrap() {
+        assert!(round["rate"].as_f64().is_none_or(|rate| rate < 260.0), "{row}");
+    }
     assert!(!run.output.status.success());
 }
 
@@ -86,7 +82,7 @@ fn invalid_sweep_is_one_error_line() {
 #[test]
 fn server_crash_leaves_a_partial_sweep() {
     let server = command("sweep-dies", "die-after=600");
-    let line = format!("{SMALL} --rate 2000 --arrivals fixed --knob pipeline=1..100+1");
+    let line = format!("{SHORT_RUN} --rate 2000 --arrivals fixed --knob pipeline=1..100+1");
     let run = bench("sweep-dies", &["sweep", "--cmd", &server], &line);
     run.fails_with("had enough");
     assert!(run.stdout().contains("\nPARTIAL "), "{}", run.stdout());
@@ -94,21 +90,21 @@ fn server_crash_leaves_a_partial_sweep() {
 
 #[test]
 fn refused_value_marks_its_row_only() {
-    let server = command("sweep-exit", "{manner}");
-    let line = format!("{SMALL} --knob manner=busy-us=1,exit,busy-us=2");
+    let server = command("sweep-exit", "{mode}");
+    let line = format!("{SHORT_RUN} --knob mode=busy-us=1,exit,busy-us=2");
     let run = bench("sweep-exit", &["sweep", "--cmd", &server], &line);
     run.succeeds();
     let output = run.stdout();
     let is_refused =
         |name| output.lines().find(|it| it.starts_with(name)).unwrap().ends_with(" refused");
-    assert_eq!(["  manner=exit", "  manner=busy-us=2"].map(is_refused), [true, false], "{output}");
-    assert!(output.contains("WARNING       manner=exit was not measured:"), "{output}");
+    assert_eq!(["  mode=exit", "  mode=busy-us=2"].map(is_refused), [true, false], "{output}");
+    assert!(output.contains("WARNING       mode=exit was not measured:"), "{output}");
 }
 
 #[test]
 fn signal_leaves_a_partial_sweep() {
     let server = command("sweep-term", "");
-    let line = format!("{SMALL} --knob pipeline=1..200+1");
+    let line = format!("{SHORT_RUN} --knob pipeline=1..200+1");
     let run = started("sweep-term", &["sweep", "--cmd", &server], &line, |program| {
         await_load("sweep-term");
         assert_eq!(running("sweep-term").len(), 1);
@@ -122,7 +118,7 @@ fn signal_leaves_a_partial_sweep() {
 fn saved_reports_are_compared_and_fail_a_build() {
     let place = tempfile::tempdir().unwrap();
     let path = |name: &str| place.path().join(name).display().to_string();
-    let line = format!("{SMALL} --json {} --csv {}", path("old.json"), path("old.csv"))
+    let line = format!("{SHORT_RUN} --json {} --csv {}", path("old.json"), path("old.csv"))
         .replace("--duration 100ms", "-n 50");
     bench("saved", &["run", "--cmd", &command("saved", "")], &line).succeeds();
     let csv = std::fs::read_to_string(path("old.csv")).unwrap();
@@ -134,42 +130,32 @@ fn saved_reports_are_compared_and_fail_a_build() {
         report["workload"]["seed"] = rates[0].into();
         std::fs::write(path(name), report.to_string()).unwrap();
     }
-    let compare = |condition| {
-        bench(
-            "saved",
-            &["compare", &path("old.json"), &path("new.json"), "--fail-if", condition],
-            "",
-        )
-    };
+    let (old, new) = (path("old.json"), path("new.json"));
+    let compare = |condition| bench("saved", &["compare", &old, &new, "--fail-if", condition], "");
     let slower = compare("rate<0.95");
     slower.fails_with("--fail-if 'rate<0.95' holds: rate is 0.900");
     assert!(slower.stdout().contains("The reports differ in: workload."), "{}", slower.stdout());
-    assert_eq!(
-        [slower, compare("rate<0.9"), compare("p99>2")].map(|it| it.output.status.code()),
-        [3, 0, 1].map(Some)
-    );
+    let runs = [slower, compare("rate<0.9"), compare("p99>2")];
+    assert_eq!(runs.map(|it| it.output.status.code()), [3, 0, 1].map(Some));
 }
 
 #[test]
 fn embedded_engine_is_tuned_within_its_loss() {
     let place = tempfile::tempdir().unwrap();
     let toml = place.path().join("tuned.toml");
-    let line = "--bound p50=1s --keys 10 --warmup 0s --duration 20ms --budget 1ms --knee-start 500 --knee-precision 1 --engine segment=1MiB --json -";
+    let line = "--bound p50=1s --keys 10 --warmup 0s --duration 20ms --budget 1ms --knee-start 500 \
+        --knee-precision 1 --engine segment=1MiB --json -";
     let run = bench("tune", &["tune", "embedded", "--toml", toml.to_str().unwrap()], line);
     run.leaves_nothing();
     let report = run.json();
-    assert!(
-        report["trials"].as_array().unwrap().iter().all(|it| it["row"]["refusal"].is_null()),
-        "{report}"
-    );
+    let trials = report["trials"].as_array().unwrap();
+    assert!(trials.iter().all(|it| it["row"]["refusal"].is_null()), "{report}");
     // On a busy machine, possibly no rate passes.
     let Ok(text) = std::fs::read_to_string(toml) else {
         return run.fails_with("no rate could be sustained");
     };
-    assert!(
-        text.contains("\ndurability = \"commit\"\n") && !text.contains("\nstorage = \"memory\""),
-        "{text}"
-    );
+    assert!(text.contains("\ndurability = \"commit\"\n"), "{text}");
+    assert!(!text.contains("\nstorage = \"memory\""), "{text}");
     let options =
         text.lines().filter(|it| !it.starts_with('#')).filter_map(|it| it.split_once(" = "));
     options.fold(gridkv::Engine::builder(), |builder, (name, value)| {

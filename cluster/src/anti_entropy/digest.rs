@@ -40,11 +40,11 @@ impl Stretch {
     #[must_use]
     pub fn part_of(self, token: Token) -> usize {
         assert!(self.contains(token));
-        let part = (token.0 - self.first.0) / self.part_len();
-        usize::try_from(part).expect("the number of parts fits usize")
+        let index = (token.0 - self.first.0) / self.part_len();
+        usize::try_from(index).expect("a subrange index fits usize")
     }
 
-    /// Returns the subrange with index `at`, or `None` if the range is too short to have one.
+    /// Returns the subrange at `index`, or `None` if the range is too short to have one.
     #[must_use]
     pub fn part(self, at: usize) -> Option<Self> {
         assert!(at < PART_COUNT);

@@ -48,13 +48,14 @@ impl AntiEntropy {
         record: &Mutation<'_>,
     ) -> bool {
         let (Some(view), Some((at, pass))) = (&self.view, &mut self.pass) else { return false };
-        if record.value.is_some() && record.expires_at.is_none_or(|at| at > now.wall + EXPIRES_SOON)
-        {
+        let cutoff = now.wall + EXPIRES_SOON;
+        if record.value.is_some() && record.expires_at.is_none_or(|it| it > cutoff) {
             return false;
         }
-        let (token, mut has_record) = (view.placement.token(record.key), false);
-        versions
-            .walk_versions(Stretch { first: token, last: token }, 1, &mut |_, _| has_record = true);
+        let token = view.placement.token(record.key);
+        let range = Stretch { first: token, last: token };
+        let mut has_record = false;
+        versions.walk_versions(range, 1, &mut |_, _| has_record = true);
         if !has_record {
             probe!(true, "tombstone skipped on a full disk");
             pass.refusal = Some(Reason::DiskFull);
@@ -85,7 +86,8 @@ impl Section {
         }
         for peer in self.peers.iter_mut().filter(|it| it.node != node) {
             if std::mem::take(&mut peer.has_skipped) {
-                (peer.started_at, peer.due_at) = (None, now);
+                peer.started_at = None;
+                peer.due_at = now;
             }
         }
     }

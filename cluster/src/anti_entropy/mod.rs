@@ -54,7 +54,7 @@ use self::pass::{Pass, PassProgress};
 pub use self::requests::{Obstacle, RepairProgress};
 pub use self::rounds::Garbage;
 use self::rounds::Round;
-use self::section::{Merged, Section, sections};
+use self::section::{Merged, Peer, Section, sections};
 pub use self::stats::{Compared, Stats};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{Archive, Mutation};
@@ -258,29 +258,6 @@ impl AntiEntropy {
         section.is_none_or(|section| section.is_complete(true))
     }
 
-    /// Returns the number of complete sections and the total number of sections.
-    #[must_use]
-    pub fn complete_count(&self) -> (usize, usize) {
-        (self.sections.iter().filter(|it| it.is_complete(true)).count(), self.sections.len())
-    }
-
-    /// Returns the progress of the comparisons with each peer.
-    #[must_use]
-    pub fn compared(&self, now: Instant) -> BTreeMap<NodeId, Compared> {
-        let mut compared = BTreeMap::new();
-        for peer in self.sections.iter().flat_map(|section| &section.peers) {
-            let entry: &mut Compared = compared.entry(peer.node).or_default();
-            entry.section_count += 1;
-            entry.waiting_count += usize::from(peer.due_at <= now);
-            entry.scan_count += usize::from(peer.newer_than > Timestamp::ZERO);
-            if let Some(at) = peer.compared_at {
-                entry.compared_count += 1;
-                entry.since = Some(entry.since.map_or(at, |since| since.min(at)));
-            }
-        }
-        compared
-    }
-
     /// Returns the next output, oldest first.
     #[must_use]
     pub fn poll_output(&mut self) -> Option<AntiEntropyOutput> {
@@ -300,27 +277,25 @@ impl AntiEntropy {
     /// Handles a change of the topology or of the set of reachable members.
     pub fn on_view(&mut self, now: Now, view: &Rc<View>) {
         assert!(self.outputs.is_empty(), "outputs are polled before the next event");
-        let before = self.view.replace(Rc::clone(view));
-        if before.as_ref().is_none_or(|before| before.epoch() != view.epoch()) {
+        let previous = self.view.replace(Rc::clone(view));
+        if previous.as_ref().is_none_or(|it| it.epoch() != view.epoch()) {
             self.rebuild_sections(now.at, view);
             self.adopt_round(now, view.topology.collection.round);
             self.expedite(now.at);
         }
-        let was_reachable =
-            |node: &NodeId| before.as_ref().is_some_and(|it| it.reachable.contains(node));
-        for node in before.iter().flat_map(|before| before.reachable.difference(&view.reachable)) {
-            let lost_time = Timestamp::from_wall(now.wall);
-            let newer_than = self::before(lost_time, self.config.drift_max);
+        for node in previous.iter().flat_map(|it| it.reachable.difference(&view.reachable)) {
+            let newer_than = before(Timestamp::from_wall(now.wall), self.config.drift_max);
             self.lost_at.entry(*node).or_insert(newer_than);
         }
+        let was_reachable =
+            |node: &NodeId| previous.as_ref().is_some_and(|it| it.reachable.contains(node));
         for node in view.reachable.iter().filter(|node| !was_reachable(node)) {
             let newer_than = self.lost_at.remove(node).unwrap_or(self.opened_at);
-            let is_recovering = view.own.is_some_and(|own| view.is_recovering(own));
-            let delay = if is_recovering { Duration::ZERO } else { RECONNECT_DELAY };
+            let delay = if self.is_recovering() { Duration::ZERO } else { RECONNECT_DELAY };
             self.schedule_comparison(*node, now.at + delay, newer_than);
         }
-        if let Some(before) = &before {
-            self.schedule_new_backfills(now.at, before, view);
+        if let Some(previous) = &previous {
+            self.schedule_new_backfills(now.at, previous, view);
         }
         if let Some((_, pass)) = &mut self.pass
             && !view.reachable.contains(&pass.peer)
@@ -361,7 +336,7 @@ impl AntiEntropy {
             sections(view, &self.shards, self.config.quorums, self.config.section_slots, now);
         let previous = std::mem::replace(&mut self.sections, rebuilt);
         let mut previous = previous.into_iter().peekable();
-        let is_recovering = view.own.is_some_and(|own| view.is_recovering(own));
+        let is_recovering = self.is_recovering();
         for section in &mut self.sections {
             section.peers.iter_mut().for_each(|it| it.newer_than = self.opened_at);
             let is_before = |it: &Section| it.stretch.first < section.stretch.first;
@@ -391,7 +366,8 @@ impl AntiEntropy {
         reply: Reply,
         mutation: Option<&Mutation<'_>>,
     ) {
-        let (collected, ignored_up_to) = (self.collected(), self.ignored_through());
+        let collected = self.collected();
+        let ignored_up_to = self.ignored_through();
         let trusted_through = self.trusted_deletions_through();
         let needs_old = self.needs_old_records_of(from, versions);
         let Some((_, pass)) = &mut self.pass else { return };
@@ -451,13 +427,11 @@ impl AntiEntropy {
         }
     }
 
-    /// Emits a request to merge a fetched record.
     fn merge(&mut self, ask: PeerRequest, archive: &[u8]) {
         self.stats.records += 1;
         self.stats.record_bytes += archive.len() as u64;
-        let mut record = rkyv::util::AlignedVec::with_capacity(archive.len());
-        record.extend_from_slice(archive);
-        self.outputs.push_back(AntiEntropyOutput::Merge { ask, record: Rc::new(record) });
+        let record = Rc::new(crate::wire::aligned(archive));
+        self.outputs.push_back(AntiEntropyOutput::Merge { ask, record });
     }
 
     /// Handles the local replica's reply to a merge. `clock_error` is the reason why this node
@@ -517,8 +491,8 @@ impl AntiEntropy {
                     break;
                 }
                 outcome => {
-                    let (at, pass) = self.pass.take().expect("a pass has ended");
-                    self.finish_pass(now.at, at, &pass, outcome);
+                    let (index, pass) = self.pass.take().expect("a pass is in progress");
+                    self.finish_pass(now.at, index, &pass, outcome);
                 }
             }
         }
@@ -583,45 +557,29 @@ impl AntiEntropy {
     fn start_pass(&mut self, now: Instant) {
         let Some(view) = self.view.clone() else { return };
         let is_recovering = self.is_recovering();
-        let mut next = None;
+        let mut next: Option<(_, &Peer)> = None;
         for (at, section) in self.sections.iter().enumerate() {
-            let is_incomplete = self.is_incomplete
-                && if section.needs_backfill(&view) {
-                    !section.is_filled(is_recovering)
-                } else {
-                    is_recovering && !section.is_complete(is_recovering)
-                };
+            let is_incomplete = self.is_incomplete && !section.is_caught_up(&view, is_recovering);
             for peer in section.peers.iter().filter(|peer| peer.due_at <= now) {
                 let rank = (!is_incomplete, peer.due_at, at);
                 if next.is_none_or(|(before, _)| rank < before) && is_available(&view, peer.node) {
-                    next = Some((rank, peer.node));
+                    next = Some((rank, peer));
                 }
             }
         }
-        let Some(((.., at), node)) = next else { return self.schedule() };
-        let Section { stretch, since, ref peers, .. } = self.sections[at];
-        let peer = peers
-            .iter()
-            .find(|peer| peer.node == node)
-            .expect("the compared peer is in its section");
-        let Some(member) = view.topology.by_node(node) else { return };
-        let pass = Pass::new(
-            node,
-            member.shard_count,
-            stretch,
-            since,
-            peer.newer_than,
-            now,
-            self.config.request_timeout * 2,
-        );
+        let Some(((.., at), peer)) = next else { return self.schedule() };
+        let Some(member) = view.topology.by_node(peer.node) else { return };
+        let timeout = self.config.request_timeout * 2;
+        let pass = Pass::new(&self.sections[at], peer, member.shard_count, now, timeout);
         self.pass = Some((at, pass));
     }
 
     /// Completes a comparison and schedules the next one.
-    fn finish_pass(&mut self, now: Instant, at: usize, pass: &Pass, outcome: PassProgress) {
-        let (node, started_at) = (pass.peer, pass.started_at);
+    fn finish_pass(&mut self, now: Instant, index: usize, pass: &Pass, outcome: PassProgress) {
+        let Pass { peer: node, started_at, .. } = *pass;
         let Some(view) = self.view.clone() else { return };
-        let (is_recovering, section) = (self.is_recovering(), &mut self.sections[at]);
+        let is_recovering = self.is_recovering();
+        let section = &mut self.sections[index];
         let is_incomplete = is_recovering || section.needs_backfill(&view);
         let peer = section.peers.iter_mut().find(|peer| peer.node == node);
         let peer = peer.expect("the compared peer is in its section");
@@ -633,7 +591,8 @@ impl AntiEntropy {
             let jitter = self.config.interval.mul_f64(self.rng.f64() / 5.0);
             peer.due_at = now + (self.config.interval - jitter);
             peer.newer_than = Timestamp::ZERO;
-            (peer.compared_at, peer.started_at) = (Some(now), Some(started_at));
+            peer.compared_at = Some(now);
+            peer.started_at = Some(started_at);
             // The peer may have received missing writes since the request.
             peer.merged = match peer.merged {
                 Merged::Complete => Merged::Complete,
@@ -646,17 +605,10 @@ impl AntiEntropy {
                     section.peers.iter_mut().filter(|it| it.merged == Merged::Incomplete);
                 incomplete.for_each(|it| it.due_at = it.due_at.min(now + REPORT_INTERVAL));
             }
-            if let Some(at) = &mut self.report_at {
+            if let Some(report_at) = &mut self.report_at {
                 // Report immediately when all sections are done, otherwise once per second.
-                let is_done = |it: &Section| match it.needs_backfill(&view) {
-                    true => it.is_filled(is_recovering),
-                    false => !is_recovering || it.is_complete(is_recovering),
-                };
-                *at = if self.sections.iter().all(is_done) {
-                    now
-                } else {
-                    (*at).min(now + REPORT_INTERVAL)
-                };
+                let is_done = self.sections.iter().all(|it| it.is_caught_up(&view, is_recovering));
+                *report_at = if is_done { now } else { (*report_at).min(now + REPORT_INTERVAL) };
             }
         } else {
             self.stats.failed += 1;

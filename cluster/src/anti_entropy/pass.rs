@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use super::Versions;
 use super::digest::{Digest, PART_COUNT, Stretch};
+use super::section::{Peer, Section};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::Instant;
 use crate::token::{ShardRange, Token};
@@ -33,15 +34,15 @@ pub const VERSION_COUNT_MAX: usize = 64;
 /// both nodes per range.
 pub const NEWER_COUNT_MAX: usize = 2_048;
 
-// The state of a pass, which determines the caller's next step.
+/// The state of a pass, which determines the caller's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PassProgress {
     /// The next request can be sent.
     Ready,
     /// A reply or a merge is outstanding.
     Waiting,
-    /// All records are merged. `is_complete` is true if the peer was known to hold every write that it
-    /// acknowledged.
+    /// All records are merged. `is_complete` is true if the peer was known to hold every write
+    /// that it acknowledged.
     Done { is_complete: bool },
     /// The comparison failed and must be repeated.
     Failed,
@@ -64,11 +65,11 @@ pub(super) struct Pass {
     /// Epoch in which the section's replica set last changed.
     pub(super) since: u64,
     section_range: Stretch,
-    // Only records newer than this are compared. It is zero once all records are compared.
+    /// Only records newer than this are compared. It is zero once all records are compared.
     newer_than: Timestamp,
     /// Stack of ranges to compare.
     pending: Vec<PendingRange>,
-    // The range of the outstanding request.
+    /// The range of the outstanding request.
     in_flight: Option<PendingRange>,
     /// Number of merges in flight.
     merging: usize,
@@ -84,24 +85,20 @@ pub(super) struct Pass {
 
 impl Pass {
     pub(super) fn new(
-        peer: NodeId,
+        section: &Section,
+        peer: &Peer,
         shard_count: u16,
-        section_range: Stretch,
-        since: u64,
-        newer_than: Timestamp,
         now: Instant,
         timeout: Duration,
     ) -> Self {
+        let differs = peer.newer_than > Timestamp::ZERO;
         Self {
-            peer,
+            peer: peer.node,
             shard_count,
-            since,
-            section_range,
-            newer_than,
-            pending: vec![PendingRange {
-                stretch: section_range,
-                differs: newer_than > Timestamp::ZERO,
-            }],
+            since: section.since,
+            section_range: section.stretch,
+            newer_than: peer.newer_than,
+            pending: vec![PendingRange { stretch: section.stretch, differs }],
             in_flight: None,
             merging: 0,
             is_complete: true,
@@ -113,11 +110,12 @@ impl Pass {
         }
     }
 
-    /// Returns true if this pass covers exactly the range `stretch`.
+    /// Returns true if this pass covers exactly `range`.
     pub(super) fn covers(&self, stretch: Stretch) -> bool {
         self.section_range == stretch
     }
 
+    /// Returns the state, after queuing the full comparison if the recent records are done.
     pub(super) fn progress(&mut self) -> PassProgress {
         if self.has_failed {
             return PassProgress::Failed;
@@ -137,11 +135,7 @@ impl Pass {
         }
     }
 
-    /// Builds the next request.
-    ///
-    /// # Panics
-    ///
-    /// Panics if no range is left or a request is outstanding.
+    /// Builds the next request. Panics unless the pass is [ready](PassProgress::Ready).
     pub(super) fn ask(&mut self, now: Instant, versions: &impl Versions) -> ComparisonRequest {
         assert!(self.in_flight.is_none(), "a pass has at most one outstanding request");
         let PendingRange { mut stretch, differs } =
@@ -180,8 +174,8 @@ impl Pass {
         ComparisonRequest { stretch, newer_than: self.newer_than, own }
     }
 
-    /// Handles the peer's reply and returns the number of records to merge. `is_complete` is true if
-    /// the peer is known to hold every write that it acknowledged in the range.
+    /// Handles the peer's reply and returns the number of records to merge. `is_complete` is true
+    /// if the peer is known to hold every write that it acknowledged in the range.
     pub(super) fn on_reply(
         &mut self,
         now: Instant,
@@ -208,13 +202,12 @@ impl Pass {
                 self.pending.extend(parts.map(|stretch| PendingRange { stretch, differs: false }));
             }
             ComparisonReply::Records(records) => {
-                let rest = records.next.map(|first| Stretch::new(first, stretch.last));
-                match rest {
-                    Some(Some(rest)) if rest.first > stretch.first => {
-                        self.pending.push(PendingRange { stretch: rest, differs: true });
+                if let Some(first) = records.next {
+                    // A continuation must make progress and stay within the range.
+                    match Stretch::new(first, stretch.last).filter(|_| first > stretch.first) {
+                        Some(stretch) => self.pending.push(PendingRange { stretch, differs: true }),
+                        None => self.has_failed = true,
                     }
-                    Some(_) => self.has_failed = true,
-                    None => {}
                 }
                 for record in records.iter() {
                     match record {
@@ -228,7 +221,6 @@ impl Pass {
         0
     }
 
-    /// Records the outcome of one merge.
     pub(super) fn on_merged(&mut self, now: Instant, is_merged: bool) {
         assert!(self.merging > 0, "each record is merged once");
         self.merging -= 1;
@@ -236,7 +228,7 @@ impl Pass {
         self.until = now + self.timeout;
     }
 
-    /// Extends the deadline, because the rate limit delays the next request until `until`.
+    /// Accounts for the rate limit, which delays the next request until `resume_at`.
     pub(super) fn rest(&mut self, until: Instant) {
         self.until = self.until.max(until + self.timeout);
     }
@@ -246,7 +238,6 @@ impl Pass {
         self.in_flight.is_some() || self.merging > 0
     }
 
-    /// Marks the comparison as failed.
     pub(super) const fn fail(&mut self) {
         self.has_failed = true;
     }
@@ -258,20 +249,17 @@ fn parts(
     stretch: Stretch,
     newer_than: Timestamp,
 ) -> [Digest; PART_COUNT] {
-    let mut parts = [Digest::default(); PART_COUNT];
-    let mut from = Some(stretch.first);
-    while let Some(first) = from.filter(|first| stretch.contains(*first)) {
-        from = versions.walk_versions(
-            Stretch { first, last: stretch.last },
-            DIGEST_KEY_COUNT,
-            &mut |token, version| {
-                if version.timestamp > newer_than {
-                    parts[stretch.part_of(token)].add(token, version);
-                }
-            },
-        );
+    let mut digests = [Digest::default(); PART_COUNT];
+    let mut visit = |token, version: Version| {
+        if version.timestamp > newer_than {
+            digests[stretch.part_of(token)].add(token, version);
+        }
+    };
+    let mut cursor = Some(stretch.first);
+    while let Some(first) = cursor.filter(|first| stretch.contains(*first)) {
+        cursor = versions.walk_versions(Stretch { first, ..stretch }, DIGEST_KEY_COUNT, &mut visit);
     }
-    parts
+    digests
 }
 
 /// Compares the requester's digest with the local records in the range and returns the reply.

@@ -28,7 +28,7 @@ pub enum Obstacle {
 }
 
 /// Progress of a repair on one core. The repair has succeeded when nothing is pending and
-/// `obstacles` is empty.
+/// `failures` is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RepairProgress {
     /// Number of comparisons that may still succeed.

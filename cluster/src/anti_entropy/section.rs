@@ -7,13 +7,14 @@ use super::digest::Stretch;
 use crate::model::{NodeId, Timestamp};
 use crate::quorum::{Quorums, View};
 use crate::time::Instant;
-use crate::token::{ShardRange, Token};
+use crate::token::{ShardRange, Slot, Token};
 use crate::wire::message::Reason;
 
 /// How much of a peer's data this node has merged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Merged {
     /// No comparison with the peer has completed.
+    #[default]
     No,
     /// All of the peer's records are merged, but the peer may have been incomplete.
     Incomplete,
@@ -22,7 +23,7 @@ pub(super) enum Merged {
 }
 
 /// Another member of a section's current replica set.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Peer {
     pub(super) node: NodeId,
     /// Time of the next comparison.
@@ -93,18 +94,27 @@ impl Section {
         self.is_complete(is_recovering) && self.peers.iter().filter(is_departing).all(is_merged)
     }
 
+    /// Returns true if neither a backfill nor this node's recovery is waiting for the section.
+    pub(super) fn is_caught_up(&self, view: &View, is_recovering: bool) -> bool {
+        if self.needs_backfill(view) {
+            self.is_filled(is_recovering)
+        } else {
+            !is_recovering || self.is_complete(is_recovering)
+        }
+    }
+
     /// Returns true if this node must backfill the section before its slots can migrate. That
     /// applies to a new replica or, if none is added, to the first reachable remaining replicas up
     /// to a majority.
     pub(super) fn needs_backfill(&self, view: &View) -> bool {
-        let is_arriving = |node: &&NodeId| !self.is_peer(**node) && view.own != Some(**node);
+        let is_arriving = |node: &NodeId| !self.is_peer(*node) && view.own != Some(*node);
         let Some(own) = view.own.filter(|own| self.next.contains(own)) else { return false };
         if !self.is_replica {
             return true;
         }
         let remaining = self.next.iter().filter(|node| view.reachable.contains(node));
         let mut backfillers = remaining.take(self.next.len() / 2 + 1);
-        self.next.iter().find(is_arriving).is_none() && backfillers.any(|node| *node == own)
+        !self.next.iter().any(is_arriving) && backfillers.any(|node| *node == own)
     }
 
     /// Returns true if a peer with an intact store remains. Such a peer holds exactly the old
@@ -125,7 +135,8 @@ impl Section {
         if self.has_ignored_old && !self.has_intact_peer(view) {
             self.has_ignored_old = false;
             for peer in &mut self.peers {
-                (peer.merged, peer.due_at) = (Merged::No, now);
+                peer.merged = Merged::No;
+                peer.due_at = now;
             }
         }
     }
@@ -141,22 +152,21 @@ impl Section {
 
     /// Inherits the peer state of the section that this one replaces.
     pub(super) fn inherit_from(&mut self, old: Self) {
-        let (is_same, had_ignored_old) = (old.since == self.since, old.has_ignored_old);
+        let is_same = old.since == self.since;
         if is_same || self.peers.iter().map(|it| it.node).eq(old.peers.iter().map(|it| it.node)) {
             for (peer, old) in self.peers.iter_mut().zip(old.peers) {
                 *peer = Peer { is_gone: peer.is_gone, ..old };
             }
         }
-        self.has_ignored_old = had_ignored_old;
+        self.has_ignored_old = old.has_ignored_old;
         if !is_same {
             for peer in &mut self.peers {
-                (peer.merged, peer.started_at) = (Merged::No, None);
+                peer.merged = Merged::No;
+                peer.started_at = None;
             }
         }
     }
-}
 
-impl Section {
     /// Returns true if too few peers were known to be complete, so that the section counts as
     /// complete only because no other peers remain.
     pub(super) fn is_unverified(&self) -> bool {
@@ -207,18 +217,9 @@ pub(super) fn sections(
             }
             let count = set.present().len();
             let write_quorum = (count / 2 + 1).min(quorums.to_write(count, 0));
-            let peer = |node| Peer {
-                node,
-                due_at,
-                newer_than: Timestamp::ZERO,
-                merged: Merged::No,
-                is_gone: view.topology.gone.contains(&node.0),
-                compared_at: None,
-                started_at: None,
-                failed_count: 0,
-                refusal: None,
-                has_skipped: false,
-                has_sent_old_value: false,
+            let peer = |node: NodeId| {
+                let is_gone = view.topology.gone.contains(&node.0);
+                Peer { node, due_at, is_gone, ..Peer::default() }
             };
             sections.push(Section {
                 stretch: Stretch { first, last },
@@ -237,7 +238,7 @@ pub(super) fn sections(
 /// Returns the highest token that a section containing `first` may extend to.
 fn section_limit(first: Token, slots_max: u16) -> Token {
     let slot = first.slot().number() | (slots_max - 1);
-    crate::token::Slot::new(slot).expect("a section ends at a valid slot").last()
+    Slot::new(slot).expect("a section ends at a valid slot").last()
 }
 
 #[cfg(test)]
@@ -265,7 +266,7 @@ mod tests {
                 let Stretch { first, last } = section.stretch;
                 assert!(last.slot().number() - first.slot().number() < 256);
                 for slot in first.slot().number()..=last.slot().number() {
-                    let token = crate::token::Slot::new(slot).unwrap().first();
+                    let token = Slot::new(slot).unwrap().first();
                     let set = view.placement.replicas(token);
                     let others = set.iter().filter(|node| **node != NodeId(1)).count();
                     assert!(section.peers.iter().all(|peer| set.contains(&peer.node)));
@@ -296,10 +297,7 @@ mod tests {
         assert!(!of_five(&[Complete, Complete, No, No]));
         assert!(of_five(&[Complete, Complete, Complete, No]));
         assert!(!of_five(&[Complete, Complete, Incomplete, No]));
-        assert!(
-            of_five(&[Complete, Incomplete, Incomplete, Incomplete]),
-            "there is nothing more to be had"
-        );
+        assert!(of_five(&[Complete, Incomplete, Incomplete, Incomplete]), "no peer is left");
         let alone =
             sections(&view(1, 3, 1), &[ShardRange::WHOLE], Quorums::default(), 256, Instant::ZERO);
         assert!(alone.iter().all(|it| it.is_complete(true)), "there are no peers");

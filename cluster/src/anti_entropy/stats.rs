@@ -1,5 +1,9 @@
 //! Anti-entropy statistics for metrics and status output.
 
+use std::collections::BTreeMap;
+
+use super::AntiEntropy;
+use crate::model::{NodeId, Timestamp};
 use crate::time::Instant;
 
 /// Counters of one core since startup.
@@ -41,4 +45,29 @@ pub struct Compared {
     pub scan_count: usize,
     /// Completion time of the least recently compared section.
     pub since: Option<Instant>,
+}
+
+impl AntiEntropy {
+    /// Returns the number of complete sections and the total number of sections.
+    #[must_use]
+    pub fn complete_count(&self) -> (usize, usize) {
+        (self.sections.iter().filter(|it| it.is_complete(true)).count(), self.sections.len())
+    }
+
+    /// Returns the progress of the comparisons with each peer.
+    #[must_use]
+    pub fn compared(&self, now: Instant) -> BTreeMap<NodeId, Compared> {
+        let mut progress = BTreeMap::new();
+        for peer in self.sections.iter().flat_map(|section| &section.peers) {
+            let entry: &mut Compared = progress.entry(peer.node).or_default();
+            entry.section_count += 1;
+            entry.waiting_count += usize::from(peer.due_at <= now);
+            entry.scan_count += usize::from(peer.newer_than > Timestamp::ZERO);
+            if let Some(at) = peer.compared_at {
+                entry.compared_count += 1;
+                entry.since = Some(entry.since.map_or(at, |it| it.min(at)));
+            }
+        }
+        progress
+    }
 }

@@ -80,11 +80,8 @@ fn answer(
                 .finish(None)
         }
         Summary::Versions(known) => {
-            let gone: Vec<_> = known
-                .iter()
-                .filter(|(token, _)| !replicas.0.contains_key(token))
-                .copied()
-                .collect();
+            let mut gone = known.clone();
+            gone.retain(|(token, _)| !replicas.0.contains_key(token));
             let mut writer = ComparisonReplyWriter::records(&gone);
             let is_new = |(token, version): &(&Token, &Version)| {
                 version.timestamp > *newer_than && !known.contains(&(**token, **version))
@@ -92,8 +89,8 @@ fn answer(
             let mut rest = replicas.0.range(stretch.first..=stretch.last).filter(is_new);
             for (token, version) in rest.by_ref().take(count) {
                 let key = token.0.to_be_bytes();
-                let (value, version) = ((*token != TOMBSTONE).then_some(&b"value"[..]), *version);
-                writer.push(&Mutation::new(&key, value, version));
+                let value = (*token != TOMBSTONE).then_some(&b"value"[..]);
+                writer.push(&Mutation::new(&key, value, *version));
             }
             writer.finish(rest.next().map(|(token, _)| *token))
         }
@@ -110,17 +107,17 @@ struct Cluster {
     /// Members whose replies report that they may be incomplete.
     recovering: Vec<u16>,
     has_caught_up: bool,
-    /// If set, the local replica rejects records as too new. The value is the node's clock problem,
-    /// if any.
-    refuses: Option<Option<Why>>,
+    /// If true, the local replica rejects records as too new.
+    rejects_merges: bool,
+    clock_error: Option<Why>,
     settled: Vec<(u64, Timestamp)>,
     filled: Vec<Filled>,
 }
 
 impl Cluster {
     /// Creates node 1 and its peers with these records.
-    fn new(topology: Topology, replicas: &[ReplicaData], opened_at: Timestamp) -> Self {
-        Self::with_config(CONFIG, topology, replicas, opened_at)
+    fn new(topology: Topology, replicas: &[ReplicaData]) -> Self {
+        Self::with_config(CONFIG, topology, replicas, Timestamp::ZERO)
     }
 
     fn with_config(
@@ -129,23 +126,19 @@ impl Cluster {
         replicas: &[ReplicaData],
         opened_at: Timestamp,
     ) -> Self {
-        let own = AntiEntropy::new(config, vec![ShardRange::WHOLE], opened_at, 7);
-        let replicas = (1..).zip(replicas.iter().cloned()).collect();
         let wall = crate::time::WallTime::from_millis(2_000_000);
-        let now = Now::new(Instant::ZERO + Duration::from_secs(1), wall);
-        let (recovering, has_caught_up) = (Vec::new(), false);
-        let (bytes, filled) = (0, Vec::new());
         let mut cluster = Self {
             number: 1,
             topology,
-            own,
-            now,
-            replicas,
-            bytes,
-            recovering,
-            has_caught_up,
-            refuses: None,
-            filled,
+            own: AntiEntropy::new(config, vec![ShardRange::WHOLE], opened_at, 7),
+            now: Now::new(Instant::ZERO + Duration::from_secs(1), wall),
+            replicas: (1..).zip(replicas.iter().cloned()).collect(),
+            bytes: 0,
+            recovering: Vec::new(),
+            has_caught_up: false,
+            rejects_merges: false,
+            clock_error: None,
+            filled: Vec::new(),
             settled: Vec::new(),
         };
         cluster.view(&[]);
@@ -165,15 +158,9 @@ impl Cluster {
         loop {
             self.own.advance(self.now, &self.replicas[&self.number]);
             let Some(output) = self.own.poll_output() else { return };
-            let mut outputs: VecDeque<AntiEntropyOutput> = [output].into();
+            self.perform(output);
             while let Some(output) = self.own.poll_output() {
-                outputs.push_back(output);
-            }
-            while let Some(output) = outputs.pop_front() {
                 self.perform(output);
-                while let Some(output) = self.own.poll_output() {
-                    outputs.push_back(output);
-                }
             }
         }
     }
@@ -190,10 +177,10 @@ impl Cluster {
                 let answer = mutation::access(&answer).unwrap();
                 self.own.on_reply(self.now, &self.replicas[&self.number], to, reply, Some(&answer));
             }
-            AntiEntropyOutput::Merge { ask, .. } if self.refuses.is_some() => {
+            AntiEntropyOutput::Merge { ask, .. } if self.rejects_merges => {
                 let kind = ReplyKind::Refused { epoch: 1, reason: Reason::Drift };
                 let reply = Reply::new(ask.request, kind);
-                self.own.on_merged(self.now, reply, self.refuses.flatten());
+                self.own.on_merged(self.now, reply, self.clock_error);
             }
             AntiEntropyOutput::Merge { ask, record } => {
                 let record = mutation::access(&record).unwrap();
@@ -219,25 +206,31 @@ impl Cluster {
     }
 }
 
-fn recovering(count: u16) -> Topology {
-    let rejoined = crate::topology::Member { store: 99, ..member(1) };
-    topology(count, 3).after(&Change::Join(rejoined)).unwrap().unwrap()
+/// Returns the topology after member `number` has rejoined with a new store.
+fn lose_store(topology: &Topology, number: u16) -> Topology {
+    let rejoined = crate::topology::Member { store: 99, ..member(number) };
+    topology.after(&Change::Join(rejoined)).unwrap().unwrap()
+}
+
+/// Returns three members, of which the first is recovering.
+fn recovering() -> Topology {
+    lose_store(&topology(3, 3), 1)
+}
+
+/// Returns the data of an empty node and of two peers with `count` keys.
+fn first_empty(count: u64) -> [ReplicaData; 3] {
+    [ReplicaData::default(), replicas(count), replicas(count)]
 }
 
 #[test]
 fn empty_node_recovers_and_resync_is_cheap() {
-    let all = replicas(20_000);
-    let mut cluster = Cluster::new(
-        recovering(3),
-        &[ReplicaData::default(), all.clone(), all.clone()],
-        Timestamp::ZERO,
-    );
+    let mut cluster = Cluster::new(recovering(), &first_empty(20_000));
     cluster.run();
-    assert_eq!(cluster.replicas[&1], all);
+    assert_eq!(cluster.replicas[&1], replicas(20_000));
     assert!(cluster.has_caught_up);
     let records = 20_000 * 40;
     assert!(cluster.bytes < records * 3 / 2, "{} bytes", cluster.bytes);
-    assert_eq!(cluster.own.stats().records, 20_000, "what the second has is known by then");
+    assert_eq!(cluster.own.stats().records, 20_000, "no record is fetched twice");
 
     // Another round finds no difference and costs one digest per section.
     cluster.bytes = 0;
@@ -258,7 +251,7 @@ fn differences_are_found_wherever_they_are() {
             diverged.0.insert(tokens[at], version(1));
         }
     }
-    let mut cluster = Cluster::new(topology(2, 3), &[diverged, all.clone()], Timestamp::ZERO);
+    let mut cluster = Cluster::new(topology(2, 3), &[diverged, all.clone()]);
     cluster.run();
     assert_eq!(cluster.replicas[&1], all);
     assert_eq!(cluster.own.stats().records, 51);
@@ -275,7 +268,8 @@ fn returning_node_fetches_missed_writes() {
         all.0.insert(tokens[at * 49], version(1_500_000 + at as u64));
     }
     let opened_at = version(1_400_000).timestamp;
-    let mut cluster = Cluster::new(topology(2, 3), &[stale, all.clone()], opened_at);
+    let mut cluster =
+        Cluster::with_config(CONFIG, topology(2, 3), &[stale, all.clone()], opened_at);
     cluster.run();
     assert_eq!(cluster.replicas[&1], all);
     assert_eq!(cluster.own.stats().records, missed as u64);
@@ -286,17 +280,17 @@ fn returning_node_fetches_missed_writes() {
 #[test]
 fn returning_peer_is_compared_after_a_delay() {
     let all = replicas(1_000);
-    let mut cluster = Cluster::new(topology(2, 3), &[all.clone(), all], Timestamp::ZERO);
+    let mut cluster = Cluster::new(topology(2, 3), &[all.clone(), all]);
     cluster.run();
     let compared = cluster.own.stats().compared;
     cluster.view(&[2]);
     cluster.pass_time(Duration::from_secs(60));
-    assert_eq!(cluster.own.stats().compared, compared, "it cannot be asked");
+    assert_eq!(cluster.own.stats().compared, compared, "the peer is unreachable");
     let written = cluster.now.wall.as_millis();
     cluster.replicas.get_mut(&2).unwrap().0.insert(Token(77), version(written));
     cluster.view(&[]);
     cluster.run();
-    assert_eq!(cluster.own.stats().compared, compared, "it is fed first");
+    assert_eq!(cluster.own.stats().compared, compared, "catch-up runs first");
     cluster.pass_time(RECONNECT_DELAY);
     assert_eq!(cluster.replicas[&1], cluster.replicas[&2]);
 }
@@ -304,9 +298,7 @@ fn returning_peer_is_compared_after_a_delay() {
 /// Two of three replicas acknowledged each write, and this node may have been one of them.
 #[test]
 fn recovering_node_merges_from_enough_peers() {
-    let all = replicas(100);
-    let three = [ReplicaData::default(), all.clone(), all];
-    let mut cluster = Cluster::new(recovering(3), &three, Timestamp::ZERO);
+    let mut cluster = Cluster::new(recovering(), &first_empty(100));
     cluster.view(&[3]);
     cluster.run();
     assert_eq!(cluster.replicas[&1], cluster.replicas[&2]);
@@ -322,13 +314,11 @@ fn recovery_waits_for_enough_complete_peers() {
     one.0.insert(Token(5), version(7));
     other.0.insert(Token(6), version(8));
     let five = [ReplicaData::default(), one, other.clone(), other.clone(), other];
-    let rejoined = crate::topology::Member { store: 99, ..member(1) };
-    let topology = topology(5, 5).after(&Change::Join(rejoined)).unwrap().unwrap();
-    let mut cluster = Cluster::new(topology, &five, Timestamp::ZERO);
+    let mut cluster = Cluster::new(lose_store(&topology(5, 5), 1), &five);
     cluster.recovering = vec![2, 3];
     cluster.view(&[4]);
     cluster.run();
-    assert!(!cluster.has_caught_up, "one that may know more has not been heard");
+    assert!(!cluster.has_caught_up, "an unreachable peer may have more writes");
     // The incomplete peers have recovered by now, and three complete peers are enough.
     cluster.recovering = vec![];
     cluster.pass_time(REPORT_INTERVAL);
@@ -338,8 +328,7 @@ fn recovery_waits_for_enough_complete_peers() {
 
 #[test]
 fn unresponsive_peer_is_retried_later() {
-    let mut cluster =
-        Cluster::new(topology(2, 3), &[ReplicaData::default(), replicas(10)], Timestamp::ZERO);
+    let mut cluster = Cluster::new(topology(2, 3), &[ReplicaData::default(), replicas(10)]);
     cluster.own.advance(cluster.now, &cluster.replicas[&1]);
     assert!(matches!(cluster.own.poll_output(), Some(AntiEntropyOutput::PeerRequest { .. })));
     cluster.pass_time(CONFIG.request_timeout * 2 - REPORT_INTERVAL / 2);
@@ -356,7 +345,7 @@ fn round_is_early_only_when_needed() {
     for (has_tombstone, is_joined) in [(false, false), (true, false), (false, true)] {
         let mut all = replicas(10);
         all.0.extend(has_tombstone.then_some((TOMBSTONE, version(1))));
-        let mut cluster = Cluster::new(topology(2, 3), &[all.clone(), all], Timestamp::ZERO);
+        let mut cluster = Cluster::new(topology(2, 3), &[all.clone(), all]);
         cluster.run();
         cluster.pass_time(REPORT_INTERVAL / 2);
         cluster.topology.epoch += 1;
@@ -374,13 +363,12 @@ fn round_is_early_only_when_needed() {
 #[test]
 fn round_ends_when_all_replicas_were_compared() {
     let all = replicas(300);
-    let mut cluster =
-        Cluster::new(topology(3, 3), &[all.clone(), all.clone(), all], Timestamp::ZERO);
+    let mut cluster = Cluster::new(topology(3, 3), &[all.clone(), all.clone(), all]);
     cluster.view(&[3]);
     for _ in 0..4 {
         cluster.pass_time(CONFIG.interval);
     }
-    assert!(cluster.settled.is_empty(), "one is away, and may have something older");
+    assert!(cluster.settled.is_empty(), "the round waits for an unreachable peer");
     cluster.view(&[]);
     for _ in 0..2 {
         cluster.pass_time(CONFIG.interval);
@@ -395,7 +383,7 @@ fn collected(topology: Topology, through: Version) -> Topology {
     (0..4).fold(topology, |topology, _| {
         let (round, members) = (topology.collection.round, topology.members.clone());
         members.iter().fold(topology, |topology, member| {
-            let settled = Change::Settled(member.id, round, through.timestamp.0);
+            let settled = Change::Settled { id: member.id, round, floor: through.timestamp.0 };
             topology.after(&settled).unwrap().unwrap()
         })
     })
@@ -409,14 +397,14 @@ fn full_disk_skips_tombstones_and_rechecks() {
         all[1].0.insert(TOMBSTONE, version(200));
         all[usize::from(count) - 1].0.extend(has_old_value.then_some((Token(7), version(50))));
         let topology = collected(topology(count, count.try_into().unwrap()), version(100));
-        let mut cluster = Cluster::new(topology, &all, Timestamp::ZERO);
+        let mut cluster = Cluster::new(topology, &all);
         cluster.run();
         (cluster.replicas[&1].0.contains_key(&TOMBSTONE), cluster.own.stats().compared)
     };
     let (is_stored, compared) = run(3, false);
     assert!(!is_stored);
     assert_eq!(run(3, true), (false, compared + 1));
-    assert!(run(4, false).0, "with four replicas it has to be stored");
+    assert!(run(4, false).0, "four replicas never skip tombstones");
 }
 
 /// Seed 0x6b0f7b: a tombstone was corrupted on disk, and the store recovered the deleted record at
@@ -427,20 +415,15 @@ fn lost_tombstone_revives_no_key() {
     let mut damaged = all.clone();
     damaged.0.extend([(Token(5), version(7)), (Token(6), version(9))]);
     let topology = collected(topology(3, 3), version(8));
-    let rejoined = crate::topology::Member { store: 99, ..member(1) };
-    let recovering = topology.after(&Change::Join(rejoined)).unwrap().unwrap();
     let three = [damaged.clone(), all.clone(), all.clone()];
-    let mut cluster = Cluster::new(recovering, &three, Timestamp::ZERO);
+    let mut cluster = Cluster::new(lose_store(&topology, 1), &three);
     cluster.run();
     assert!(cluster.has_caught_up);
-    assert!(
-        !cluster.replicas[&1].0.contains_key(&Token(5)),
-        "the others had forgotten that it was deleted"
-    );
-    assert!(cluster.replicas[&1].0.contains_key(&Token(6)), "this may be known here only");
+    assert!(!cluster.replicas[&1].0.contains_key(&Token(5)), "the deleted key is purged");
+    assert!(cluster.replicas[&1].0.contains_key(&Token(6)), "a recent write survives");
 
     // Meanwhile the complete peers do not fetch the record.
-    let mut cluster = Cluster::new(topology, &[all.clone(), damaged, all], Timestamp::ZERO);
+    let mut cluster = Cluster::new(topology, &[all.clone(), damaged, all]);
     cluster.recovering = vec![2];
     cluster.run();
     assert!(!cluster.replicas[&1].0.contains_key(&Token(5)));
@@ -451,18 +434,13 @@ fn lost_tombstone_revives_no_key() {
 #[test]
 fn old_records_need_a_source_knowing_deletions() {
     let all = replicas(300);
-    let deleted: ReplicaData =
-        ReplicaData(Slot::all().map(|slot| (slot.first(), version(7))).collect());
+    let deleted = Slot::all().map(|slot| (slot.first(), version(7)));
     let mut rolled_back = all.clone();
-    rolled_back.0.extend(&deleted.0);
-    let lost = |topology: &Topology, number| {
-        let rejoined = crate::topology::Member { store: 99, ..member(number) };
-        topology.after(&Change::Join(rejoined)).unwrap().unwrap()
-    };
-    let topology = lost(&collected(topology(3, 3), version(8)), 3);
+    rolled_back.0.extend(deleted);
+    let topology = lose_store(&collected(topology(3, 3), version(8)), 3);
     let topology = topology.after(&Change::Join(member(4))).unwrap().unwrap();
     let four = [all.clone(), all, rolled_back, ReplicaData::default()];
-    let mut cluster = Cluster::new(topology, &four, Timestamp::ZERO);
+    let mut cluster = Cluster::new(topology, &four);
     cluster.recovering = vec![3];
     cluster.number = 4;
     cluster.own = AntiEntropy::new(CONFIG, vec![ShardRange::WHOLE], Timestamp::ZERO, 7);
@@ -471,35 +449,33 @@ fn old_records_need_a_source_knowing_deletions() {
     let deleted_count =
         |cluster: &Cluster| cluster.replicas[&4].0.values().filter(|it| **it == version(7)).count();
     assert!(!cluster.filled.is_empty());
-    assert_eq!(deleted_count(&cluster), 0, "two others know that it was deleted");
+    assert_eq!(deleted_count(&cluster), 0, "intact peers prevent resurrection");
 
     // The other nodes also lose their stores, so any remaining record may be the last one.
-    cluster.topology = lost(&lost(&cluster.topology, 1), 2);
+    cluster.topology = lose_store(&lose_store(&cluster.topology, 1), 2);
     cluster.recovering = vec![1, 2, 3];
     cluster.view(&[]);
     cluster.pass_time(RECONNECT_DELAY * 3);
     assert!(deleted_count(&cluster) > 1_000);
 }
 
-/// Fetching stays within the configured bytes per second.
 #[test]
 fn fetching_keeps_its_rate_limit() {
     let rate = 100_000;
     let config = Config { rate: Some(rate), ..CONFIG };
-    let all = replicas(20_000);
-    let all = [ReplicaData::default(), all.clone(), all];
-    let mut cluster = Cluster::with_config(config, recovering(3), &all, Timestamp::ZERO);
+    let all = first_empty(20_000);
+    let mut cluster = Cluster::with_config(config, recovering(), &all, Timestamp::ZERO);
     let started = cluster.now.at;
     cluster.run();
     while !cluster.has_caught_up {
         let elapsed = cluster.now.at.saturating_since(started);
-        assert!(elapsed < Duration::from_secs(60), "it ends");
+        assert!(elapsed < Duration::from_secs(60), "recovery timed out");
         cluster.pass_time(Duration::from_millis(50));
     }
     assert_eq!(cluster.replicas[&1], all[1]);
     let elapsed = cluster.now.at.saturating_since(started).as_secs();
     let secs_min = cluster.own.stats().record_bytes / rate;
-    assert!(secs_min >= 5 && elapsed >= secs_min - 1, "{elapsed} s for what takes {secs_min} s");
+    assert!(secs_min >= 5 && elapsed >= secs_min - 1, "took {elapsed} s, expected {secs_min} s");
 }
 
 /// Seed 0x43e7d2: slots that shrink from four replicas to three migrate once the first remaining
@@ -507,9 +483,7 @@ fn fetching_keeps_its_rate_limit() {
 /// compared for another reason.
 #[test]
 fn next_replica_takes_over_stalled_backfill() {
-    let all = replicas(1_000);
-    let four = [all.clone(), all.clone(), all.clone(), all];
-    let mut cluster = Cluster::new(topology(4, 4), &four, Timestamp::ZERO);
+    let mut cluster = Cluster::new(topology(4, 4), &vec![replicas(1_000); 4]);
     cluster.number = 3;
     cluster.own = AntiEntropy::new(CONFIG, vec![ShardRange::WHOLE], Timestamp::ZERO, 7);
     cluster.view(&[]);
@@ -524,13 +498,11 @@ fn next_replica_takes_over_stalled_backfill() {
     let count = cluster.filled.len();
     cluster.view(&[1]);
     cluster.pass_time(RECONNECT_DELAY * 3);
-    let first =
-        crate::topology::tests::moving(&cluster.topology).find(|(_, next)| *next == [1, 2, 3]);
-    let (first, _) = first.expect("all three stay somewhere");
-    assert!(
-        !cluster.filled[..count].iter().any(|it| it.first <= first.first && first.first <= it.last)
-    );
-    assert!(cluster.filled.iter().any(|it| it.first <= first.first && first.first <= it.last));
+    let mut migrations = crate::topology::tests::moving(&cluster.topology);
+    let (slots, _) = migrations.find(|(_, next)| *next == [1, 2, 3]).unwrap();
+    let covers = |it: &Filled| (it.first..=it.last).contains(&slots.first);
+    assert!(!cluster.filled[..count].iter().any(covers));
+    assert!(cluster.filled.iter().any(covers));
 }
 
 /// Seed 0x44abe1: a clock had been set back by an hour, and its node rejected all other nodes'
@@ -538,10 +510,9 @@ fn next_replica_takes_over_stalled_backfill() {
 #[test]
 fn lagging_clock_does_not_fake_catching_up() {
     for clock_error in [None, Some(Why::ClockBehind), Some(Why::VersionsAhead)] {
-        let all = replicas(100);
-        let three = [ReplicaData::default(), all.clone(), all];
-        let mut cluster = Cluster::new(recovering(3), &three, Timestamp::ZERO);
-        cluster.refuses = Some(clock_error);
+        let mut cluster = Cluster::new(recovering(), &first_empty(100));
+        cluster.rejects_merges = true;
+        cluster.clock_error = clock_error;
         for _ in 0..10 {
             cluster.pass_time(RECONNECT_DELAY);
         }
@@ -553,10 +524,9 @@ fn lagging_clock_does_not_fake_catching_up() {
 #[test]
 fn versions_ahead_stop_no_routine_comparison() {
     for (error, succeeds) in [(Why::VersionsAhead, true), (Why::ClockBehind, false)] {
-        let all = replicas(100);
-        let three = [ReplicaData::default(), all.clone(), all];
-        let mut cluster = Cluster::new(topology(3, 3), &three, Timestamp::ZERO);
-        cluster.refuses = Some(Some(error));
+        let mut cluster = Cluster::new(topology(3, 3), &first_empty(100));
+        cluster.rejects_merges = true;
+        cluster.clock_error = Some(error);
         for _ in 0..10 {
             cluster.pass_time(RECONNECT_DELAY);
         }
@@ -568,15 +538,16 @@ fn versions_ahead_stop_no_routine_comparison() {
 #[test]
 fn caught_up_records_split_no_missing_range() {
     let own = replicas(1_000);
-    let stretch = Stretch { first: Token::MIN, last: Token(u64::MAX) };
-    let first_question = |newer_than| {
-        let mut pass =
-            Pass::new(NodeId(2), 1, stretch, 1, newer_than, Instant::ZERO, CONFIG.request_timeout);
+    let mut section = Cluster::new(topology(2, 3), &[]).own.sections.remove(0);
+    section.stretch = Stretch { first: Token::MIN, last: Token::MAX };
+    let first_summary = |newer_than| {
+        let peer = Peer { node: NodeId(2), newer_than, ..Peer::default() };
+        let mut pass = Pass::new(&section, &peer, 1, Instant::ZERO, CONFIG.request_timeout);
         pass.ask(Instant::ZERO, &own).own
     };
-    let about_newer = first_question(version(5).timestamp);
-    assert!(matches!(about_newer, Summary::Versions(known) if known.len() == 1_000));
-    assert!(matches!(first_question(Timestamp::ZERO), Summary::Digest(_)));
+    let recent = first_summary(version(5).timestamp);
+    assert!(matches!(recent, Summary::Versions(known) if known.len() == 1_000));
+    assert!(matches!(first_summary(Timestamp::ZERO), Summary::Digest(_)));
 }
 
 /// Seed 0x5385b: long after its corruption was repaired, a node fetched a deleted record from a
@@ -588,7 +559,7 @@ fn damaged_store_prefers_peers_that_lost_nothing() {
         all[0].0.insert(DAMAGE, version(9));
         all[1].0.insert(Token(5), version(7));
         let topology = collected(topology(count.into(), count), version(8));
-        let mut cluster = Cluster::new(topology, &all, Timestamp::ZERO);
+        let mut cluster = Cluster::new(topology, &all);
         cluster.recovering = vec![2];
         cluster.run();
         assert_eq!(cluster.replicas[&1].0.contains_key(&Token(5)), is_fetched, "{count} replicas");

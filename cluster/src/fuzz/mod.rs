@@ -43,7 +43,7 @@ impl<'a> Source<'a> {
         self.byte() & 1 == 1
     }
 
-    /// Returns true with probability 1 in `one_in`.
+    /// Returns true with probability 1 in `n`.
     pub(crate) fn is_rare(&mut self, one_in: u8) -> bool {
         self.byte() % one_in == one_in - 1
     }
@@ -110,11 +110,11 @@ impl<'a> Source<'a> {
 macro_rules! run {
     ($cases:expr, $len_max:expr, $test:expr) => {{
         let test: &(dyn Fn(&mut crate::fuzz::Source<'_>) + std::panic::RefUnwindSafe) = &$test;
-        let rows = bolero::check!().with_iterations($cases).with_max_len($len_max);
+        let engine = bolero::check!().with_iterations($cases).with_max_len($len_max);
         // All tests share one closure type, so that the fuzzing engine is compiled once.
-        let row: &(dyn Fn(&[u8]) + std::panic::RefUnwindSafe) =
+        let run_case: &(dyn Fn(&[u8]) + std::panic::RefUnwindSafe) =
             &|bytes| test(&mut crate::fuzz::Source::new(bytes));
-        rows.for_each(row);
+        engine.for_each(run_case);
     }};
 }
 pub(crate) use run;

@@ -36,7 +36,6 @@ const KEYS: [&[u8]; 4] = [b"a", b"b", b"{a}c", b""];
 const REASONS: [Reason; 5] =
     [Reason::Epoch, Reason::Frozen, Reason::Drift, Reason::Failed, Reason::Overloaded];
 
-/// Generates a node's initial view.
 fn view(source: &mut Source<'_>) -> View {
     let topology = topology(1 + u16::from(source.byte() % 4), 1 + source.byte() % 4);
     view_of(source, topology)
@@ -118,8 +117,7 @@ fn peer_reply(source: &mut Source<'_>, request: u64, wall: WallTime) -> Reply {
 fn on_the_wire(source: &mut Source<'_>, body: &[u8], deliver: impl FnOnce(Message<'_>)) {
     let mut damaged = body.to_vec();
     source.damage(&mut damaged);
-    let mut body: AlignedVec = AlignedVec::new();
-    body.extend_from_slice(&damaged);
+    let body = crate::wire::aligned(&damaged);
     if let Some(Ok(message)) = message::read(&body).next() {
         deliver(message);
     }
@@ -129,7 +127,6 @@ fn on_the_wire(source: &mut Source<'_>, body: &[u8], deliver: impl FnOnce(Messag
 struct Store {
     records: BTreeMap<Vec<u8>, AlignedVec>,
     promised: Version,
-    floor: Version,
     fault: Option<Unready>,
 }
 
@@ -137,13 +134,12 @@ impl Records for Store {
     fn latest<'a>(&'a mut self, _: Token, key: &'a [u8]) -> Result<Option<Mutation<'a>>, Unready> {
         match self.fault {
             Some(Unready::Busy) => Err(Unready::Busy),
-            _ => Ok(self.records.get(key).map(|it| mutation::access(it).expect("encoded here"))),
+            _ => Ok(self.records.get(key).map(|it| mutation::access(it).unwrap())),
         }
     }
 
     fn version(&mut self, _: Token, key: &[u8]) -> Result<Version, Unready> {
-        let known = self.records.get(key).map(|it| mutation::access(it).expect("encoded here"));
-        Ok(known.map_or(Version::ZERO, |it| it.version))
+        Ok(self.records.get(key).map_or(Version::ZERO, |it| mutation::access(it).unwrap().version))
     }
 
     fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
@@ -169,17 +165,17 @@ impl Records for Store {
     }
 
     fn floor(&self) -> Version {
-        self.floor
+        Version::ZERO
     }
 }
 
 fn run_arbitrary_requests(source: &mut Source<'_>) {
-    let wall = WallTime::from_millis(1_700_000_000_000);
+    let mut wall = WallTime::from_millis(1_700_000_000_000);
     let mut clock = HybridClock::new(NodeId(1), Timestamp::ZERO, CONFIG.drift_max);
-    let (promised, floor) = (version(source, wall), Version::ZERO);
-    let mut store = Store { records: BTreeMap::new(), promised, floor, fault: None };
+    let promised = version(source, wall);
+    let mut store = Store { records: BTreeMap::new(), promised, fault: None };
     let mut replica = Replica::new(promised);
-    let (mut view, mut wall) = (view(source), wall);
+    let mut view = view(source);
     while !source.is_empty() {
         if source.is_rare(16) {
             view = view_after(source, &view);
@@ -209,11 +205,8 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
             wall,
         };
         let mut body = Vec::new();
-        message::push_request(
-            peer_request(source, view.epoch()),
-            &archive(source, wall),
-            &mut body,
-        );
+        let header = peer_request(source, view.epoch());
+        message::push_request(header, &archive(source, wall), &mut body);
         on_the_wire(source, &body, |message| {
             let Message::PeerRequest(ask, mutation) = message else { return };
             let token = view.placement.token(mutation.key);
@@ -225,6 +218,7 @@ fn run_arbitrary_requests(source: &mut Source<'_>) {
     }
 }
 
+/// A coordinator with a fake driver.
 struct Rig {
     coordinator: Coordinator,
     now: Now,
@@ -333,7 +327,7 @@ impl Rig {
         loop {
             while let Some(output) = self.coordinator.poll_output() {
                 count += 1;
-                assert!(count <= 5_000, "one event leads to so much");
+                assert!(count <= 5_000, "one event caused too many outputs");
                 match output {
                     CoordinatorOutput::Send { ask, .. } => self.requests.push(ask.request),
                     CoordinatorOutput::Record { .. } | CoordinatorOutput::Done { .. } => {
@@ -376,7 +370,7 @@ impl Rig {
     }
 
     fn slice(&self, from: u64) -> LogSlice {
-        let from = usize::try_from(from).expect("a place in the log") - 1;
+        let from = usize::try_from(from).unwrap() - 1;
         let entries = self.log[from..].iter().take(LogSlice::COUNT_MAX);
         let entries: Vec<_> = entries.map(|it| AlignedVec::clone(it)).collect();
         let end = from + entries.len();

@@ -110,7 +110,8 @@ impl<'a> Plan<'a> {
                     push_number(out, end, is_wide);
                 }
                 Segment::Unchanged(indexes, entries) => {
-                    let (at, shift) = (out.len(), end.wrapping_sub(old.start(indexes.start)));
+                    let at = out.len();
+                    let shift = end.wrapping_sub(old.start(indexes.start));
                     if is_wide == old.is_wide {
                         let width = width(is_wide);
                         out.extend(&old.ends[indexes.start * width..indexes.end * width]);
@@ -179,7 +180,6 @@ impl<'a> Fields<'a> {
         plan.count
     }
 
-    /// Returns the earliest expiry of these fields.
     fn first_millis(&self, indexes: Range<usize>) -> u64 {
         let times =
             self.times.get(LEADING_TIME_COUNT + indexes.start..LEADING_TIME_COUNT + indexes.end);
@@ -190,11 +190,12 @@ impl<'a> Fields<'a> {
     /// field is removed if `new` is `None`. Returns `None` if no expiry would remain or the
     /// record's own expiry might change.
     fn first_expiry_after(&self, found: Result<usize, usize>, new: Option<u64>) -> Option<u64> {
-        let (first, old) =
-            (u64::from_le_bytes(self.times[1]), found.ok().map(|index| self.millis(index)));
+        let first = u64::from_le_bytes(self.times[1]);
+        let old = found.ok().map(|index| self.millis(index));
         if old == new {
             return Some(first);
         }
+        // The record's expiry is unaffected as long as another field never expires.
         (0..self.count).find(|index| Ok(*index) != found && self.millis(*index) == NEVER)?;
         let others_min = match found {
             Ok(index) if old == Some(first) => {
@@ -224,6 +225,7 @@ impl<'a> Fields<'a> {
         };
         let index = found.unwrap_or_else(|index| index);
         let old = self.span(index..index + usize::from(found.is_ok()));
+        // Rejects a corrupt index.
         self.entries.get(old.clone())?;
         let new_len = field.as_ref().map_or_else(|| millis.map_or(0, |_| old.len()), entry_len);
         let (is_wide, is_present) = (self.is_wide, found.is_ok());
@@ -302,9 +304,11 @@ impl Splice<'_> {
     /// Panics if `bytes` is shorter than the value before or after the edit.
     #[inline]
     pub fn apply(&self, bytes: &mut [u8]) {
-        let (count, new_count, is_wide) = (self.count, self.new_count(), self.is_wide);
-        let (entries_at, suffix_at) =
-            (self.expiry_offset(count, count), self.index + usize::from(self.is_present));
+        let Self { count, is_wide, .. } = *self;
+        let new_count = self.new_count();
+        let entries_at = self.expiry_offset(count, count);
+        // Index of the following field, before and after the edit.
+        let suffix_at = self.index + usize::from(self.is_present);
         let next_index = self.index + usize::from(self.millis.is_some());
         let mut entry_at = self.expiry_offset(new_count, new_count) + self.old.start;
         // Three regions move: the later ends with the earlier expiries, the later expiries with the
@@ -320,30 +324,26 @@ impl Splice<'_> {
             ),
             (entries_at + self.old.end..entries_at + self.entry_bytes, entry_at + self.new_len),
         ];
+        // An insertion moves the regions up, so the last one must move first.
         if !self.is_present {
             moves.reverse();
         }
         for (from, to) in moves.into_iter().filter(|(from, to)| from.start != *to) {
             bytes.copy_within(from, to);
         }
-        let later_ends = self.end_offset(next_index)..self.end_offset(self.new_count());
+        let later_ends = self.end_offset(next_index)..self.end_offset(new_count);
         add_to_all(&mut bytes[later_ends], self.new_len.wrapping_sub(self.old.len()), is_wide);
-        set_number(&mut bytes[1..], self.new_count(), is_wide);
+        set_number(&mut bytes[1..], new_count, is_wide);
         if let Some(first) = self.first_expiry {
-            let field_expiry =
-                self.millis.map(|it| (self.expiry_offset(new_count, self.index), it));
-            for (at, millis) in
-                field_expiry.into_iter().chain([(self.expiry_offset(new_count, 0) - 8, first)])
-            {
-                bytes[at..at + 8].copy_from_slice(&millis.to_le_bytes());
+            let expiries = &mut bytes[self.expiry_offset(new_count, 0) - 8..];
+            expiries[..8].copy_from_slice(&first.to_le_bytes());
+            if let Some(millis) = self.millis {
+                expiries[8 * (1 + self.index)..][..8].copy_from_slice(&millis.to_le_bytes());
             }
         }
         let Some(field) = &self.field else { return };
-        set_number(
-            &mut bytes[self.end_offset(self.index)..],
-            self.old.start + self.new_len,
-            is_wide,
-        );
+        let end = self.old.start + self.new_len;
+        set_number(&mut bytes[self.end_offset(self.index)..], end, is_wide);
         entry_parts(field, |part| {
             bytes[entry_at..][..part.len()].copy_from_slice(part);
             entry_at += part.len();
@@ -356,7 +356,8 @@ const fn needs_wide_index(entry_bytes: usize) -> bool {
 }
 
 fn entry_len(field: &Field<'_>) -> usize {
-    field.name.len().max(1).ilog2() as usize / 7 + 1 + field.name.len() + field.value.len()
+    let prefix_len = field.name.len().max(1).ilog2() as usize / 7 + 1;
+    prefix_len + field.name.len() + field.value.len()
 }
 
 /// Visits the bytes of an entry, in order.

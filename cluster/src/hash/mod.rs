@@ -42,7 +42,7 @@ const IS_WIDE: u8 = 1;
 const HAS_EXPIRIES: u8 = 2;
 /// The stored expiry of a field that does not expire.
 const NEVER: u64 = u64::MAX;
-/// Number of times before the per-field expiries: the key's expiry and the earliest field expiry.
+/// Number of expiries before the per-field ones: the key's and the earliest field expiry.
 const LEADING_TIME_COUNT: usize = 2;
 
 /// A field of a hash.
@@ -70,6 +70,7 @@ impl Field<'_> {
 pub struct Fields<'a> {
     count: usize,
     is_wide: bool,
+    /// The end offset of each entry.
     ends: &'a [u8],
     /// Empty unless a field has an expiry.
     times: &'a [[u8; 8]],
@@ -251,7 +252,7 @@ fn millis_of(time: Option<WallTime>) -> u64 {
     time.map_or(NEVER, WallTime::as_millis)
 }
 
-/// Splits an entry into its name and value.
+/// Splits an entry into its name and value. The LEB128 prefix of a `u32` takes up to 5 bytes.
 #[inline]
 fn split_entry(entry: &[u8]) -> (&[u8], &[u8]) {
     let mut name_len = 0;

@@ -77,20 +77,23 @@ proptest! {
             prop_assert!(fields.get(name, now) == live.iter().copied().find(|it| it.name == name));
         }
         prop_assert_eq!(fields.next_expiry(now), live.iter().filter_map(|it| it.expires_at).min());
-        let of_record = fields.record_expiry(key_expiry);
-        prop_assert_eq!(fields.key_expiry(of_record), key_expiry);
+        let record_expiry = fields.record_expiry(key_expiry);
+        prop_assert_eq!(fields.key_expiry(record_expiry), key_expiry);
         let exists = Some(now) < key_expiry && (model.is_empty() || !live.is_empty());
-        prop_assert_eq!(Some(now) < of_record, exists);
+        prop_assert_eq!(Some(now) < record_expiry, exists);
     }
 
     #[test]
     fn edits_give_the_bytes_of_their_result(
-        mut model in model(0.2), changes in vec((name(), option::of(entry(0.2))), 0..6), now in 0_u64..7,
+        mut model in model(0.2),
+        changes in vec((name(), option::of(entry(0.2))), 0..6),
+        now in 0_u64..7,
     ) {
         let (before, now) = (encode(&model, None), WallTime::from_millis(now));
         model.retain(|_, (_, at)| at.is_none_or(|at| at > now));
         changes.iter().for_each(|(name, entry)| change(&mut model, name, entry.as_ref()));
-        let mut edits: SmallVec<[_; 8]> = changes.iter().map(|(name, entry)| edit(name, entry.as_ref())).collect();
+        let mut edits: SmallVec<[_; 8]> =
+            changes.iter().map(|(name, entry)| edit(name, entry.as_ref())).collect();
         Edit::normalize(&mut edits);
         let mut after = Vec::new();
         prop_assert_eq!(Fields::of(&before).write(&edits, None, Some(now), &mut after), model.len());
@@ -99,20 +102,27 @@ proptest! {
 
     #[test]
     fn splice_gives_the_bytes_of_its_result(
-        mut model in prop_oneof![model(0.01), model(0.4)], name in name(), mut entry in option::of(entry(0.4)), keeps: bool,
+        mut model in prop_oneof![model(0.01), model(0.4)],
+        name in name(),
+        mut entry in option::of(entry(0.4)),
+        expiry_only: bool,
     ) {
         let mut bytes = encode(&model, None);
-        let kept = entry.as_mut().zip(model.get(&name)).filter(|_| keeps);
-        let retimed = kept.map(|(new, old)| { new.0.clone_from(&old.0); Edit::Expire(&name, new.1) });
-        let (fields, edit) = (Fields::of(&bytes), retimed.unwrap_or_else(|| edit(&name, entry.as_ref())));
+        let existing = entry.as_mut().zip(model.get(&name)).filter(|_| expiry_only);
+        let expire = existing.map(|(new, old)| {
+            new.0.clone_from(&old.0);
+            Edit::Expire(&name, new.1)
+        });
+        let fields = Fields::of(&bytes);
+        let edit = expire.unwrap_or_else(|| edit(&name, entry.as_ref()));
         let Some(splice) = fields.splice(edit, WallTime::EPOCH) else { return Ok(()) };
-        let of_record = fields.record_expiry(None);
+        let record_expiry = fields.record_expiry(None);
         prop_assert_eq!(splice.is_present(), model.contains_key(&name));
         bytes.resize(bytes.len().max(splice.value_len()), 0);
         splice.apply(&mut bytes);
         change(&mut model, &name, entry.as_ref());
         prop_assert!(bytes[..splice.value_len()] == encode(&model, None));
-        prop_assert_eq!(Fields::of(&bytes).record_expiry(None), of_record);
+        prop_assert_eq!(Fields::of(&bytes).record_expiry(None), record_expiry);
     }
 
     #[test]
@@ -135,14 +145,18 @@ proptest! {
 
     #[test]
     fn damaged_hash_costs_no_more_than_its_bytes(
-        model in model(0.1), damage in vec((0_usize..60, any::<u8>()), 1..5), name in name(), entry in option::of(entry(0.1)),
+        model in model(0.1),
+        damage in vec((0_usize..60, any::<u8>()), 1..5),
+        name in name(),
+        entry in option::of(entry(0.1)),
     ) {
         let (mut bytes, now) = (encode(&model, None), WallTime::from_millis(3));
         for (at, byte) in damage {
             let at = at % bytes.len();
             bytes[at] = byte;
         }
-        let (fields, edit) = (Fields::of(&bytes), edit(&name, entry.as_ref()));
+        let fields = Fields::of(&bytes);
+        let edit = edit(&name, entry.as_ref());
         prop_assert!(fields.live(now).map(|it| it.name.len() + it.value.len()).sum::<usize>() <= bytes.len());
         let _ = (fields.get(&name, now), fields.next_expiry(now), fields.record_expiry(None));
         let mut after = Vec::new();

@@ -103,7 +103,7 @@ fn deliver_datagrams(source: &mut Source<'_>) {
             let is_trusted = sender != Sender::Proven(identity(4).id());
             assert!(is_trusted, "the peer is not trusted");
             let is_first = !accepted.contains(&(sender, bytes.clone()));
-            assert!(is_first || kind == 0, "a datagram is taken once");
+            assert!(is_first || kind == 0, "a signed datagram is accepted at most once");
             accepted.push((sender, bytes));
         }
     }
@@ -121,7 +121,7 @@ fn fuzz_datagrams_are_trusted_and_taken_once() {
 
 #[test]
 fn fuzz_reasons_and_certificates_reject_arbitrary_bytes() {
-    let valid = Refusal::from_trust_error(trust::TrustError::NotListed, identity(2).public());
+    let valid = Refusal::Untrusted(identity(2).public());
     fuzz::run!(2_000, 200, |source| {
         let mut bytes = valid.encode().unwrap_or_default();
         source.damage(&mut bytes);

@@ -5,8 +5,8 @@
 //!  | kind | mode | version | fields of the kind ...   |
 //!
 //!  kind 1, 2: introduction of the initiator, of the responder
-//!  4        6          7        8     40          72      104     112     120   128
-//!  | target | name len | family | key | ephemeral | nonce | store | epoch | run | cluster id |
+//!  4        6          7        8     40          72      104     112     120     128
+//!  | target | name len | family | key | ephemeral | nonce | store | epoch | start | cluster id |
 //!  136       152    154    160    224
 //!  | address | port | zero | name | certificate (mode 2) | signature (kind 2, modes 1 and 2) |
 //!
@@ -33,6 +33,7 @@ use super::key::SIGNATURE_BYTES;
 use super::public_key::{KEY_BYTES, PublicKey};
 use super::trust::Mode;
 use super::{CLUSTER_NAME_BYTES_MAX, is_cluster_name};
+use crate::wire::take;
 
 /// The handshake protocol version.
 pub(super) const VERSION: u16 = 1;
@@ -107,7 +108,7 @@ impl Introduction {
             IpAddr::V4(ip) => (4, ipv4_bytes(ip)),
             IpAddr::V6(ip) => (6, ip.octets()),
         };
-        let name_len = u8::try_from(self.cluster.len()).expect("a name is short");
+        let name_len = u8::try_from(self.cluster.len()).expect("a cluster name's length fits u8");
         put_header(&mut bytes, self.kind, self.mode as u8);
         bytes.extend(self.target.to_le_bytes());
         bytes.extend([name_len, family]);
@@ -137,8 +138,7 @@ impl Introduction {
         Self::decode_fields(kind, mode, rest).ok_or(DecodeError::Malformed)
     }
 
-    fn decode_fields(kind: Kind, mode: Mode, bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let mut rest = bytes;
+    fn decode_fields(kind: Kind, mode: Mode, mut rest: &[u8]) -> Option<(Self, &[u8])> {
         let target = u16::from_le_bytes(take(&mut rest)?);
         let [name_len, family] = take(&mut rest)?;
         let key = PublicKey(take(&mut rest)?);
@@ -227,13 +227,6 @@ fn take_header(rest: &mut &[u8], kind: Kind) -> Result<u8, DecodeError> {
         return Err(DecodeError::Malformed);
     }
     if version == VERSION { Ok(mode) } else { Err(DecodeError::Version(version)) }
-}
-
-/// Removes and returns the next `N` bytes.
-pub(super) fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
-    let (first, after) = rest.split_first_chunk()?;
-    *rest = after;
-    Some(*first)
 }
 
 fn take_zeros<const N: usize>(rest: &mut &[u8]) -> Option<()> {

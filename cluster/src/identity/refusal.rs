@@ -6,7 +6,6 @@
 
 use super::introduction::{self, DecodeError, VERSION};
 use super::public_key::PublicKey;
-use super::trust::TrustError;
 
 /// The reason why a handshake failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -187,14 +186,6 @@ impl Refusal {
             13 => Reason::Revoked,
             other => Reason::Unknown(other),
         })
-    }
-
-    pub(super) const fn from_trust_error(trust_error: TrustError, key: PublicKey) -> Self {
-        match trust_error {
-            TrustError::NotListed => Self::Untrusted(key),
-            TrustError::NoCertificate => Self::NoCertificate(key),
-            TrustError::BadCertificate => Self::BadCertificate(key),
-        }
     }
 }
 

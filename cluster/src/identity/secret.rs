@@ -23,18 +23,12 @@ const LANE_COUNT: u32 = 1;
 pub fn cluster_key(secret: &str, cluster: &str) -> Identity {
     let mut salt = blake3::Hasher::new_derive_key(CONTEXT);
     hash_name(&mut salt, cluster);
-    let params = Params::new(MEMORY_KIB, PASS_COUNT, LANE_COUNT, Some(KEY_BYTES));
-    let argon2 = Argon2::new(
-        Algorithm::Argon2id,
-        Version::V0x13,
-        params.expect("the parameters are within RFC 9106's bounds"),
-    );
+    let params = Params::new(MEMORY_KIB, PASS_COUNT, LANE_COUNT, Some(KEY_BYTES))
+        .expect("the parameters are within RFC 9106's bounds");
     let mut key = [0; KEY_BYTES];
-    let derived =
-        argon2.hash_password_into(secret.as_bytes(), salt.finalize().as_bytes(), &mut key);
-    derived.expect(
-        "the lengths of the salt and the key are within bounds, and so is that of any option",
-    );
+    Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
+        .hash_password_into(secret.as_bytes(), salt.finalize().as_bytes(), &mut key)
+        .expect("the secret, salt and key lengths are within Argon2's bounds");
     Identity::from_secret(key)
 }
 

@@ -5,6 +5,7 @@
 
 use super::certificate::Certificate;
 use super::public_key::PublicKey;
+use super::refusal::Refusal;
 
 /// Determines whether nodes authenticate.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,14 +54,6 @@ impl Mode {
     }
 }
 
-/// The reason why a key is not trusted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TrustError {
-    NotListed,
-    NoCertificate,
-    BadCertificate,
-}
-
 impl Security {
     /// Returns true if nodes authenticate.
     #[must_use]
@@ -68,7 +61,7 @@ impl Security {
         matches!(self, Self::Sign(_))
     }
 
-    /// Returns true if a cluster key that was trusted `previous` is no longer trusted. Peers
+    /// Returns true if a cluster key that `previous` trusted is no longer trusted. Peers
     /// certified by that key must then authenticate again.
     #[must_use]
     pub fn has_dropped_key_from(&self, previous: &Self) -> bool {
@@ -106,14 +99,14 @@ impl Trust {
         key: PublicKey,
         certificate: Option<Certificate>,
         cluster: &str,
-    ) -> Result<(), TrustError> {
+    ) -> Result<(), Refusal> {
         match self {
             Self::Keys(trusted) if trusted.contains(&key) => Ok(()),
-            Self::Keys(_) => Err(TrustError::NotListed),
+            Self::Keys(_) => Err(Refusal::Untrusted(key)),
             Self::ClusterKeys { keys, .. } => {
-                let certificate = certificate.ok_or(TrustError::NoCertificate)?;
+                let certificate = certificate.ok_or(Refusal::NoCertificate(key))?;
                 let is_certified = keys.iter().any(|it| certificate.certifies(*it, key, cluster));
-                if is_certified { Ok(()) } else { Err(TrustError::BadCertificate) }
+                if is_certified { Ok(()) } else { Err(Refusal::BadCertificate(key)) }
             }
         }
     }
@@ -128,41 +121,31 @@ mod tests {
         Identity::from_secret([seed; 32])
     }
 
-    /// A trust list accepts exactly its keys, regardless of certificates.
     #[test]
     fn trust_list_ignores_certificates() {
         let certificate = Certificate::issue(&identity(9), identity(3).public(), "blue");
         let trust = Trust::Keys(vec![identity(1).public(), identity(2).public()]);
         assert_eq!(trust.verify_peer(identity(2).public(), None, "blue"), Ok(()));
         let untrusted = identity(3).public();
-        assert_eq!(
-            trust.verify_peer(untrusted, Some(certificate), "blue"),
-            Err(TrustError::NotListed)
-        );
+        let result = trust.verify_peer(untrusted, Some(certificate), "blue");
+        assert_eq!(result, Err(Refusal::Untrusted(untrusted)));
     }
 
-    /// A cluster key trusts the nodes that it has certified for this cluster.
     #[test]
     fn cluster_key_trusts_its_own_certificates() {
         let (cluster_key, node) = (identity(9), identity(1).public());
         let certificate = Certificate::issue(&cluster_key, node, "blue");
         let trust = Trust::ClusterKeys { keys: vec![cluster_key.public()], certificate };
         assert_eq!(trust.verify_peer(node, Some(certificate), "blue"), Ok(()));
-        assert_eq!(trust.verify_peer(node, None, "blue"), Err(TrustError::NoCertificate));
-        assert_eq!(
-            trust.verify_peer(node, Some(certificate), "red"),
-            Err(TrustError::BadCertificate)
-        );
-        let untrusted = identity(2).public();
-        assert_eq!(
-            trust.verify_peer(untrusted, Some(certificate), "blue"),
-            Err(TrustError::BadCertificate)
-        );
-        let forged = Certificate::issue(&identity(2), untrusted, "blue");
-        assert_eq!(
-            trust.verify_peer(untrusted, Some(forged), "blue"),
-            Err(TrustError::BadCertificate)
-        );
+        assert_eq!(trust.verify_peer(node, None, "blue"), Err(Refusal::NoCertificate(node)));
+        let other = identity(2).public();
+        let forged = Certificate::issue(&identity(2), other, "blue");
+        let invalid =
+            [(node, certificate, "red"), (other, certificate, "blue"), (other, forged, "blue")];
+        for (key, certificate, cluster) in invalid {
+            let result = trust.verify_peer(key, Some(certificate), cluster);
+            assert_eq!(result, Err(Refusal::BadCertificate(key)));
+        }
     }
 
     #[test]
@@ -174,6 +157,6 @@ mod tests {
         assert_eq!(trust.verify_peer(node, Some(old), "blue"), Ok(()));
         assert_eq!(trust.verify_peer(node, Some(new), "blue"), Ok(()));
         let trust = Trust::ClusterKeys { keys: vec![identity(9).public()], certificate: new };
-        assert_eq!(trust.verify_peer(node, Some(old), "blue"), Err(TrustError::BadCertificate));
+        assert_eq!(trust.verify_peer(node, Some(old), "blue"), Err(Refusal::BadCertificate(node)));
     }
 }

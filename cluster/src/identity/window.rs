@@ -80,7 +80,6 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// A number is accepted once, and only within the window.
         #[test]
         fn window_rejects_repeated_and_old_numbers(
             start in 200_u64..1_000,

@@ -65,7 +65,8 @@ impl AddressBook {
                 member.address = nowhere(member.node);
             }
             if member.id == own.id {
-                (member.address, member.clients) = (own.address, own.clients.clone());
+                member.address = own.address;
+                member.clients.clone_from(&own.clients);
             } else if let Some((process, clients)) = self.clients.get(&member.id())
                 && self.processes.get(&member.id()) == Some(process)
             {
@@ -96,11 +97,11 @@ impl Member {
 
     /// Records the client address from a member's request to update its description.
     pub(super) fn record_description(&mut self, now: Now, member: &topology::Member) {
-        let (Some(state), id) = (&self.state, member.id()) else { return };
-        let has_changed = state.topology.member(id).is_some_and(|it| it.clients != member.clients);
-        let process = self.addresses.processes.get(&id).copied();
-        if let Some(process) =
-            process.filter(|(_, address)| has_changed && *address == member.address)
+        let Some(state) = &self.state else { return };
+        let id = member.id();
+        if state.topology.member(id).is_some_and(|it| it.clients != member.clients)
+            && let Some(process @ (_, address)) = self.addresses.processes.get(&id).copied()
+            && address == member.address
         {
             self.addresses.clients.insert(id, (process, member.clients.clone()));
             self.publish_addresses(now);

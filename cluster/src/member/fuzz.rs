@@ -90,22 +90,22 @@ impl Rig {
         let mut count = 0;
         while let Some(output) = self.member.poll_output() {
             count += 1;
-            assert!(count <= 2_000, "one event leads to so much");
+            assert!(count <= 2_000, "one event caused too many outputs");
             match output {
                 MemberOutput::PeerRequest(_, request) => self.known.record_request(&request),
                 MemberOutput::Response(reply_to, _) => {
-                    assert!(self.open.remove(&reply_to), "it is answered once");
+                    assert!(self.open.remove(&reply_to), "a request gets at most one response");
                 }
                 MemberOutput::Survey(reply_to) => self.surveys.push(reply_to),
                 MemberOutput::Installed(topology) => self.known.record_topology(&topology),
                 MemberOutput::Persist(_) => {
-                    assert!(!self.is_persisting, "one thing is kept at a time");
+                    assert!(!self.is_persisting, "at most one write is in flight");
                     self.is_persisting = true;
                 }
                 _ => {}
             }
         }
-        assert!(self.open.len() <= 64 + HELD_COUNT_MAX, "what waits is bounded");
+        assert!(self.open.len() <= 64 + HELD_COUNT_MAX, "pending requests are bounded");
     }
 }
 

@@ -214,7 +214,6 @@ pub struct Member {
     reported_refusal: Option<Refusal>,
     /// The next timeout of [`Swim`], cached because it is expensive to compute.
     swim_due: Option<Instant>,
-    /// Cores that have caught up.
     caught_up: BTreeSet<usize>,
     /// Reports of the cores that have completed their comparisons in the current garbage collection
     /// round.
@@ -347,12 +346,10 @@ impl Member {
         let is_persist = |output: &MemberOutput| matches!(output, MemberOutput::Persist(_));
         let mut held = self.held.take().expect("outputs are held during a write");
         if let Some(first) = held.iter().position(is_persist) {
-            let last =
-                held.iter().rposition(is_persist).expect("a write is among the held outputs");
-            let last = held.remove(last).expect("a write is among the held outputs");
+            let last = held.iter().rposition(is_persist).and_then(|index| held.remove(index));
             let mut waiting = held.split_off(first);
             waiting.retain(|output| !is_persist(output));
-            held.push_back(last);
+            held.extend(last);
             held.append(&mut waiting);
         }
         self.outputs.append(&mut held);
@@ -367,21 +364,18 @@ impl Member {
     /// does this.
     fn evict_unreachable(&mut self, now: Now) {
         self.evict_at = self.config.evict_after.map(|_| now.at + EVICTION_CHECK_INTERVAL);
-        let Some((after, state)) = self.config.evict_after.zip(self.state.as_ref()) else { return };
+        let (Some(after), Some(state)) = (self.config.evict_after, &self.state) else { return };
         let topology = &state.topology;
         let first = topology.voters().find(|node| state.alive.contains(node));
         if first.is_none() || first != state.own || !topology.leaving.is_empty() {
             return;
         }
-        let is_overdue =
-            |(_, since): &(&MemberId, &Instant)| now.at.saturating_since(**since) >= after;
-        let longest = self.silent.iter().filter(is_overdue).min_by_key(|(_, since)| **since);
-        let change = longest.map(|(id, _)| Change::Evict(id.0));
-        let is_possible = |change: &Change| {
-            matches!(topology.after(change), Ok(Some(_))) && topology.lost_by(change) == 0
-        };
-        let change = change.filter(is_possible);
-        if let Some(change) = change {
+        let Some((id, since)) = self.silent().min_by_key(|(_, since)| *since) else { return };
+        let change = Change::Evict(id.0);
+        if now.at.saturating_since(since) >= after
+            && matches!(topology.after(&change), Ok(Some(_)))
+            && topology.lost_by(&change) == 0
+        {
             self.send_to_consensus(now, consensus::Input::Propose(change));
         }
     }
@@ -399,14 +393,12 @@ impl Member {
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         let consensus = self.consensus.poll_timeout();
-        [self.swim_due, consensus, self.evict_at, self.presumed_alive_until]
-            .into_iter()
-            .flatten()
-            .min()
+        let timers = [self.swim_due, consensus, self.evict_at, self.presumed_alive_until];
+        timers.into_iter().flatten().min()
     }
 
-    /// Returns the durable cluster state, or `None` without a topology. A machine whose member is
-    /// absent from it can safely be discarded.
+    /// Returns the most recently polled cluster state, which is durable, or `None` without a
+    /// topology. A host whose member is absent from it can safely be decommissioned.
     #[must_use]
     pub const fn state(&self) -> Option<&ClusterState> {
         self.published.as_ref()
@@ -503,10 +495,8 @@ impl Member {
                 break;
             }
         }
-        if self
-            .state
-            .as_ref()
-            .is_some_and(|state| state.replica_state != self.replica_state(&state.topology))
+        if let Some(state) = &self.state
+            && state.replica_state != self.replica_state(&state.topology)
         {
             self.republish_state(now);
         }
@@ -626,32 +616,31 @@ impl Member {
     }
 
     fn publish_state(&mut self, now: Now, topology: Arc<Topology>, placement: Arc<Placement>) {
-        let is_known_alive = |id| self.swim.member(id).map(|it| it.state.is_live());
-        let is_abandoned = |id| {
-            let node = topology.member(id).map(|member| member.node);
-            self.gone.contains(&id) || node.is_some_and(|node| topology.gone.contains(&node))
-        };
-        let unheard = topology.members.iter().map(topology::Member::id);
-        let unheard = unheard.filter(|id| self.swim.member(*id).is_none());
-        let until =
-            unheard.filter_map(|id| self.silent.get(&id)).map(|since| *since + PRESUMED_ALIVE_TIME);
-        let presumed_alive_until = until.filter(|until| *until > now.at).min();
-        let is_presumed =
-            |id| self.silent.get(&id).is_none_or(|since| *since + PRESUMED_ALIVE_TIME > now.at);
-        let is_alive =
-            |id| is_known_alive(id).unwrap_or_else(|| !is_abandoned(id) && is_presumed(id));
-        let is_suspected =
-            |id| self.swim.member(id).is_some_and(|it| it.state == swim::State::Suspect);
-        let has_left = |id| self.swim.member(id).is_some_and(|it| it.state == swim::State::Left);
-        let stopping = topology.members.iter().filter(|member| has_left(member.id()));
-        let alive = topology.members.iter().filter(|member| is_alive(member.id()));
-        let suspected = alive.clone().filter(|member| is_suspected(member.id()));
+        let (mut alive, mut suspected, mut stopping) =
+            (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut deadlines = Vec::new();
+        for member in &topology.members {
+            let (id, node) = (member.id(), member.node());
+            if let Some(swim::Member { state, .. }) = self.swim.member(id) {
+                alive.extend(state.is_live().then_some(node));
+                suspected.extend((*state == swim::State::Suspect).then_some(node));
+                stopping.extend((*state == swim::State::Left).then_some(node));
+                continue;
+            }
+            // A member that SWIM does not know is presumed alive during the grace period.
+            let deadline = self.silent.get(&id).map(|since| *since + PRESUMED_ALIVE_TIME);
+            deadlines.extend(deadline.filter(|it| *it > now.at));
+            let is_gone = self.gone.contains(&id) || topology.gone.contains(&member.node);
+            if !is_gone && deadline.is_none_or(|it| it > now.at) {
+                alive.insert(node);
+            }
+        }
         let replica_state = self.replica_state(&topology);
         let state = ClusterState {
             own: topology.member(self.consensus.own().member.id()).map(topology::Member::node),
-            suspected: suspected.map(topology::Member::node).collect(),
-            alive: alive.map(topology::Member::node).collect(),
-            stopping: stopping.map(topology::Member::node).collect(),
+            alive,
+            suspected,
+            stopping,
             replica_state,
             has_restarted: self.consensus.has_restarted() || replica_state == ReplicaState::Empty,
             is_collecting: !topology.collection.reported.is_empty()
@@ -659,24 +648,18 @@ impl Member {
             topology,
             placement,
         };
-        self.presumed_alive_until = presumed_alive_until;
+        self.presumed_alive_until = deadlines.into_iter().min();
         self.state = Some(state.clone());
         self.outputs.push_back(MemberOutput::State(state));
     }
 
-    /// Returns this node's replica state in a topology.
     fn replica_state(&self, topology: &Topology) -> ReplicaState {
         let own = &self.consensus.own().member;
-        let has_lost_data = |member: &topology::Member| member.store != own.store;
-        let is_recovering = |member: &topology::Member| topology.recovering.contains(&member.node);
-        if topology.member(own.id()).is_some_and(has_lost_data) {
-            ReplicaState::Empty
-        } else if self.consensus.is_frozen() {
-            ReplicaState::Frozen
-        } else if topology.member(own.id()).is_some_and(is_recovering) {
-            ReplicaState::Recovering
-        } else {
-            ReplicaState::Serving
+        match topology.member(own.id()) {
+            Some(member) if member.store != own.store => ReplicaState::Empty,
+            _ if self.consensus.is_frozen() => ReplicaState::Frozen,
+            Some(member) if topology.recovering.contains(&member.node) => ReplicaState::Recovering,
+            _ => ReplicaState::Serving,
         }
     }
 
@@ -685,11 +668,8 @@ impl Member {
         let installed = self.consensus.current().map(|it| it.epoch);
         let published = self.state.as_ref().map(|it| it.topology.epoch);
         assert_eq!(installed, published, "the cores have the installed topology");
-        let replica_state =
-            self.state.as_ref().map(|it| (it.replica_state, self.replica_state(&it.topology)));
-        assert!(
-            replica_state.is_none_or(|(published, actual)| published == actual),
-            "the cores have the node's replica state"
-        );
+        if let Some(state) = &self.state {
+            assert_eq!(state.replica_state, self.replica_state(&state.topology));
+        }
     }
 }

@@ -65,7 +65,6 @@ impl Net {
         self.start_at(address(number), key, number, store, persisted, seeds);
     }
 
-    /// Starts a node at an address.
     fn start_at(
         &mut self,
         address: SocketAddr,
@@ -82,10 +81,9 @@ impl Net {
         let at = self.now().at;
         let config = swim::Config { forget_after: FORGET, ..swim::Config::lan() };
         let swim = Swim::new(config, swim, u64::from(number), at);
-        let mut member = topology::tests::member(number);
-        (member.id, member.key) = (id.0, key.0);
-        (member.address, member.store) = (address, store);
-        member.clients = Some(address.into());
+        let clients = Some(address.into());
+        let template = topology::tests::member(number);
+        let member = topology::Member { id: id.0, key: key.0, address, store, clients, ..template };
         let own = consensus::Own {
             member,
             forming: if seeds.is_empty() { Forming::AfterListening } else { Forming::Never },
@@ -107,8 +105,7 @@ impl Net {
 
     /// Kills all nodes and restarts each at the corresponding address.
     fn restart_at(&mut self, addresses: &[SocketAddr]) {
-        let persisted = |number| self.nodes.remove(&address(number)).unwrap().persisted;
-        let persisted: Vec<_> = (1..).take(addresses.len()).map(persisted).collect();
+        let persisted: Vec<_> = (1..).take(addresses.len()).map(|it| self.kill(it)).collect();
         self.packets.clear();
         for ((number, persisted), at) in (1..).zip(persisted).zip(addresses) {
             let key = u64::from(number) + 1_000;
@@ -159,7 +156,7 @@ impl Net {
                 _ => continue,
             };
             let is_asked = matches!(packet, Packet::Request(_));
-            assert!(!is_asked || to != at, "a node asks itself without the network");
+            assert!(!is_asked || to != at, "local requests bypass the network");
             self.packets.push_back((at, to, packet));
         }
         for reply_to in surveys {
@@ -181,45 +178,53 @@ impl Net {
                 }
             }
             while let Some((from, to, packet)) = self.packets.pop_front() {
+                let sender = self.sender(from);
                 let Some(node) = self.nodes.get_mut(&to) else { continue };
                 match packet {
                     Packet::Datagram(bytes) => {
-                        let sender = self.sender(from);
                         self.handle(to, Input::Datagram { from, sender, bytes: &bytes });
                     }
                     Packet::Exchange(bytes) => {
-                        let sender = self.sender(from);
                         self.handle(to, Input::Exchange { sender, bytes: &bytes });
                     }
                     Packet::Response(reply) => {
-                        self.handle(to, Input::Response(from, self.sender(from), reply));
+                        self.handle(to, Input::Response(from, sender, reply))
                     }
                     Packet::Request(request) => {
                         self.request_count += 1;
                         let reply_to = ReplyTo(self.request_count);
                         node.requesters.insert(reply_to, from);
-                        self.handle(to, Input::Request(reply_to, self.sender(from), request));
+                        self.handle(to, Input::Request(reply_to, sender, request));
                     }
                 }
             }
         }
     }
 
-    fn three() -> Self {
-        let mut net = Self::default();
-        (1..=3).for_each(|number| net.start(number, 1, None));
-        net.run(Duration::from_secs(10));
-        net
+    /// Starts `count` nodes and lets them form a cluster.
+    fn with_nodes(mut self, count: u16) -> Self {
+        (1..=count).for_each(|number| self.start(number, 1, None));
+        self.run(Duration::from_secs(10));
+        self
+    }
+
+    /// Kills a node and returns its persisted state.
+    fn kill(&mut self, number: u16) -> Option<Vec<u8>> {
+        self.nodes.remove(&address(number)).expect("the node is running").persisted
     }
 
     fn state(&self, number: u16) -> &ClusterState {
-        self.nodes[&address(number)].member.state().expect("there is a topology")
+        self.nodes[&address(number)].member.state().expect("a topology is installed")
     }
+}
+
+fn member_addresses(topology: &Topology) -> Vec<SocketAddr> {
+    topology.members.iter().map(|it| it.address).collect()
 }
 
 #[test]
 fn nodes_meet_and_agree_on_state() {
-    let net = Net::three();
+    let net = Net::default().with_nodes(3);
     for number in 1..=3 {
         let state = net.state(number);
         assert_eq!(state.topology.members.len(), 3);
@@ -250,20 +255,19 @@ fn joining_node_uses_updated_seeds() {
     assert_eq!(net.state(2).alive.len(), 2);
     assert!(!net.nodes[&address(2)].member.needs_seeds());
     // All other nodes are down and may return at different addresses.
-    net.nodes.remove(&address(1));
+    net.kill(1);
     net.run(Duration::from_secs(10));
     assert!(net.nodes[&address(2)].member.needs_seeds());
 }
 
-/// Writes are frozen from before a survey until the decision.
 #[test]
 fn survey_freezes_writes_until_the_decision() {
-    let mut net = Net::three();
+    let mut net = Net::default().with_nodes(3);
     net.handle(address(2), Input::ChangeRequest(Tag(1), Change::Clear(1, 2)));
     net.run(Duration::from_secs(2));
     assert!(net.state(1).topology.cleared() > crate::Version::ZERO);
     let observed = &net.nodes[&address(1)].observed;
-    assert!(observed.contains(&None), "it was surveyed for the flush");
+    assert!(observed.contains(&None), "a flush triggers a survey");
     for (at, _) in observed.iter().enumerate().filter(|(_, observed)| observed.is_none()) {
         assert_eq!(
             observed[..at].iter().rfind(|it| it.is_some()),
@@ -272,15 +276,14 @@ fn survey_freezes_writes_until_the_decision() {
     }
 }
 
-/// The published state tracks members that go down and return.
 #[test]
 fn state_follows_members_leaving_and_returning() {
-    let mut net = Net::three();
-    let persisted = net.nodes.remove(&address(3)).unwrap().persisted;
+    let mut net = Net::default().with_nodes(3);
+    let persisted = net.kill(3);
     net.run(Duration::from_secs(10));
     assert_eq!((net.state(1).alive.len(), net.state(2).alive.len()), (2, 2));
     assert_eq!(net.state(1).replica_state, ReplicaState::Serving);
-    assert_eq!(net.state(1).suspected.len(), 0, "that is no suspicion any more");
+    assert_eq!(net.state(1).suspected.len(), 0, "a dead member is not suspected");
     net.start(3, 1, persisted);
     assert_eq!(net.state(3).topology.members.len(), 3, "the stored topology applies immediately");
     net.run(Duration::from_secs(10));
@@ -290,8 +293,8 @@ fn state_follows_members_leaving_and_returning() {
 /// Operations prefer other members long before a suspect is declared dead.
 #[test]
 fn unreachable_member_is_suspected_before_dead() {
-    let mut net = Net::three();
-    net.nodes.remove(&address(3));
+    let mut net = Net::default().with_nodes(3);
+    net.kill(3);
     let mut waited = Duration::ZERO;
     while net.state(1).suspected.is_empty() {
         assert_eq!(net.state(1).alive.len(), 3);
@@ -304,11 +307,10 @@ fn unreachable_member_is_suspected_before_dead() {
     assert!(state.suspected.contains(&gone) && state.alive.contains(&gone));
 }
 
-/// A node reports a lost store until it has been readmitted.
 #[test]
 fn lost_store_is_reported_until_readmission() {
-    let mut net = Net::three();
-    let persisted = net.nodes.remove(&address(3)).unwrap().persisted;
+    let mut net = Net::default().with_nodes(3);
+    let persisted = net.kill(3);
     net.start(3, 2, persisted);
     assert_eq!(net.state(3).replica_state, ReplicaState::Empty);
     assert_eq!(net.nodes[&address(3)].observed, [Some(ReplicaState::Empty)]);
@@ -326,18 +328,17 @@ fn lost_store_is_reported_until_readmission() {
 #[test]
 #[should_panic(expected = "polled before")]
 fn outputs_are_polled_before_the_next_input() {
-    let mut net = Net::three();
+    let mut net = Net::default().with_nodes(3);
     let now = net.now();
     let node = net.nodes.get_mut(&address(1)).unwrap();
     node.member.handle(now, Input::Leave);
     node.member.handle(now, Input::Timeout);
 }
 
-/// Members whose seed is down find each other through their persisted topology.
 #[test]
 fn members_without_seed_meet_by_stored_topology() {
-    let mut net = Net::three();
-    let persisted = [1, 2, 3].map(|number| net.nodes.remove(&address(number)).unwrap().persisted);
+    let mut net = Net::default().with_nodes(3);
+    let persisted = [1, 2, 3].map(|number| net.kill(number));
     net.packets.clear();
     net.start(2, 1, persisted[1].clone());
     net.start(3, 1, persisted[2].clone());
@@ -349,15 +350,14 @@ fn members_without_seed_meet_by_stored_topology() {
     }
 }
 
-/// A member that has been down long enough to be forgotten is not reported as alive.
 #[test]
 fn forgotten_member_is_not_reported_alive() {
-    let mut net = Net::three();
-    let persisted = net.nodes.remove(&address(3)).unwrap().persisted;
+    let mut net = Net::default().with_nodes(3);
+    let persisted = net.kill(3);
     net.run(FORGET * 3);
     let is_remembered =
         net.nodes[&address(1)].member.swim().members().any(|it| it.address == address(3));
-    assert!(!is_remembered, "the test is about one that is forgotten");
+    assert!(!is_remembered, "SWIM has forgotten the member");
     assert_eq!((net.state(1).alive.len(), net.state(2).alive.len()), (2, 2));
     net.start(3, 1, persisted);
     net.run(Duration::from_secs(20));
@@ -367,15 +367,15 @@ fn forgotten_member_is_not_reported_alive() {
 /// Restarting the same command on a new disk creates a new identity at a member's address.
 #[test]
 fn erased_first_node_forms_no_second_cluster() {
-    let mut net = Net::three();
+    let mut net = Net::default().with_nodes(3);
     let cluster = net.state(2).topology.cluster;
-    net.nodes.remove(&address(1));
+    net.kill(1);
     net.packets.clear();
     net.start_as(77, 1, 2, None);
     net.run(Duration::from_secs(30));
     let lost = &net.nodes[&address(1)].member;
     assert_eq!(lost.refusal(), Some(Refusal::AddressTaken));
-    let state = lost.state().expect("it has asked for the topology");
+    let state = lost.state().expect("the topology was fetched");
     assert_eq!((state.topology.cluster, state.own), (cluster, None));
     for number in [2, 3] {
         assert_eq!(net.state(number).replica_state, ReplicaState::Serving);
@@ -387,8 +387,8 @@ fn erased_first_node_forms_no_second_cluster() {
 /// while it is a member.
 #[test]
 fn dialled_node_forms_no_second_cluster() {
-    let mut net = Net::three();
-    net.nodes.remove(&address(1));
+    let mut net = Net::default().with_nodes(3);
+    net.kill(1);
     net.run(Duration::from_secs(10));
     net.start_as(77, 1, 2, None);
     assert!(net.nodes[&address(1)].member.is_listening());
@@ -403,7 +403,7 @@ fn dialled_node_forms_no_second_cluster() {
 /// With a slow disk, no dependent output is sent before the write completes, and probes continue.
 #[test]
 fn outputs_wait_for_the_state_on_disk() {
-    let mut net = Net::three();
+    let mut net = Net::default().with_nodes(3);
     let epoch = net.state(1).topology.epoch;
     net.is_disk_slow = true;
     net.handle(address(1), Input::ChangeRequest(Tag(1), Change::Replicas(2, 0)));
@@ -422,7 +422,7 @@ fn outputs_wait_for_the_state_on_disk() {
 /// Of the states queued while the disk is busy, only the last is written.
 #[test]
 fn busy_disk_gets_only_the_latest_state() {
-    let mut net = Net::three();
+    let mut net = Net::default().with_nodes(3);
     let (now, keep) = (net.now(), |number| MemberOutput::Persist(vec![number]));
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
     let done = |number| MemberOutput::Done(Tag(number), Ok(Epoch(number)));
@@ -446,20 +446,18 @@ fn busy_disk_gets_only_the_latest_state() {
 /// Members that stay unreachable are evicted automatically, but never below the replication factor.
 #[test]
 fn eviction_removes_unreachable_members_but_keeps_enough() {
-    let mut net = Net { evict_after: Some(Duration::from_secs(60)), ..Net::default() };
-    (1..=5).for_each(|number| net.start(number, 1, None));
-    net.run(Duration::from_secs(10));
-    let members =
-        |net: &Net| net.state(1).topology.members.iter().map(|it| it.address).collect::<Vec<_>>();
+    let evict_after = Some(Duration::from_secs(60));
+    let mut net = Net { evict_after, ..Net::default() }.with_nodes(5);
+    let members = |net: &Net| member_addresses(&net.state(1).topology);
     for number in [5, 4] {
-        net.nodes.remove(&address(number));
+        net.kill(number);
     }
     net.run(Duration::from_secs(50));
-    assert_eq!(members(&net).len(), 5, "they may come back");
+    assert_eq!(members(&net).len(), 5, "the eviction timeout has not passed");
     // The nodes hold no keys, so each leaves immediately.
     net.run(Duration::from_secs(30));
     assert_eq!(members(&net), [address(1), address(2), address(3)]);
-    net.nodes.remove(&address(3));
+    net.kill(3);
     net.run(Duration::from_secs(200));
     assert_eq!(members(&net).len(), 3, "the member count stays at the replication factor");
     // With data, the second eviction waits until the first member's data is re-replicated.
@@ -471,9 +469,8 @@ fn eviction_removes_unreachable_members_but_keeps_enough() {
 
 #[test]
 fn eviction_spares_members_that_most_voters_hear() {
-    let mut net = Net { evict_after: Some(Duration::from_secs(60)), ..Net::default() };
-    (1..=4).for_each(|number| net.start(number, 1, None));
-    net.run(Duration::from_secs(10));
+    let evict_after = Some(Duration::from_secs(60));
+    let mut net = Net { evict_after, ..Net::default() }.with_nodes(4);
     let base = net.state(2).topology.clone();
     let fourth = net.nodes[&address(4)].member.consensus.own().member.id;
     // The first node believes that the member is dead and proposes to evict it.
@@ -490,13 +487,13 @@ fn eviction_spares_members_that_most_voters_hear() {
 /// The member is stalled and the others have restarted, so none of them has ever heard from it.
 #[test]
 fn unheard_member_soon_stops_counting_as_alive() {
-    let mut net = Net::three();
-    let persisted = [1, 2].map(|number| net.nodes.remove(&address(number)).unwrap().persisted);
-    net.nodes.remove(&address(3));
+    let mut net = Net::default().with_nodes(3);
+    let persisted = [1, 2].map(|number| net.kill(number));
+    net.kill(3);
     net.packets.clear();
     net.start(1, 1, persisted[0].clone());
     net.start(2, 1, persisted[1].clone());
-    assert_eq!(net.state(1).alive.len(), 3, "it may answer at any moment");
+    assert_eq!(net.state(1).alive.len(), 3, "the grace period applies");
     net.run(Duration::from_secs(5));
     assert_eq!((net.state(1).alive.len(), net.state(2).alive.len()), (2, 2));
 }
@@ -506,7 +503,7 @@ fn unheard_member_soon_stops_counting_as_alive() {
 /// topology.
 #[test]
 fn topology_is_shown_only_when_durable() {
-    let mut net = Net::three();
+    let mut net = Net::default().with_nodes(3);
     let now = net.now();
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
     let epoch = |member: &Member| member.state().map(|state| state.topology.epoch);
@@ -525,7 +522,7 @@ fn topology_is_shown_only_when_durable() {
 /// names.
 #[test]
 fn impersonated_requests_are_refused() {
-    let mut net = Net::three();
+    let mut net = Net::default().with_nodes(3);
     let (now, liar) = (net.now(), net.sender(address(3)));
     let topology = net.state(1).topology.clone();
     let victim = topology.members.iter().find(|it| it.address == address(2)).unwrap().clone();
@@ -573,25 +570,18 @@ fn members_find_each_other_wherever_they_restart() {
         numbers(&[1, 12, 13, 14, 15]),
         numbers(&[5, 4, 1, 3, 2]),
     ] {
-        let mut net = Net::default();
-        let count = u16::try_from(addresses.len()).unwrap();
-        (1..=count).for_each(|number| net.start(number, 1, None));
-        net.run(Duration::from_secs(10));
+        let mut net = Net::default().with_nodes(addresses.len().try_into().unwrap());
         net.restart_at(&addresses);
         net.run(Duration::from_secs(2));
         for at in &addresses {
             let state = net.nodes[at].member.state().unwrap();
-            let current_addresses: Vec<_> =
-                state.topology.members.iter().map(|it| it.address).collect();
-            assert_eq!(current_addresses, addresses, "as {at} knows it");
+            assert_eq!(member_addresses(&state.topology), addresses, "on {at}");
             assert_eq!(state.alive.len(), addresses.len());
         }
         net.run(Duration::from_secs(8));
         for at in &addresses {
             let consensus = &net.nodes[at].member.consensus;
-            let committed = &consensus.current().unwrap().members;
-            let committed: Vec<_> = committed.iter().map(|it| it.address).collect();
-            assert_eq!(committed, addresses, "the topology follows");
+            assert_eq!(member_addresses(consensus.current().unwrap()), addresses);
             assert!(!consensus.must_join());
         }
     }
@@ -600,9 +590,7 @@ fn members_find_each_other_wherever_they_restart() {
 /// Two of five members are not a majority but can still serve some keys.
 #[test]
 fn members_follow_each_other_without_a_majority() {
-    let mut net = Net::default();
-    (1..=5).for_each(|number| net.start(number, 1, None));
-    net.run(Duration::from_secs(10));
+    let mut net = Net::default().with_nodes(5);
     let addresses = [14, 15].map(address);
     let persisted = [4, 5].map(|number| net.nodes[&address(number)].persisted.clone());
     net.nodes.clear();
@@ -614,12 +602,7 @@ fn members_follow_each_other_without_a_majority() {
     net.run(Duration::from_secs(10));
     for at in addresses {
         let state = net.nodes[&at].member.state().unwrap();
-        let current_addresses: Vec<_> =
-            state.topology.members.iter().map(|it| it.address).collect();
-        assert_eq!(
-            current_addresses,
-            [address(1), address(2), address(3), addresses[0], addresses[1]]
-        );
+        assert_eq!(member_addresses(&state.topology), [1, 2, 3, 14, 15].map(address));
         let is_shown = |it: &topology::Member| it.clients == Some(it.address.into());
         assert!(state.topology.members.iter().all(is_shown), "client addresses are published");
         assert_eq!(state.alive.len(), 2);
@@ -629,8 +612,8 @@ fn members_follow_each_other_without_a_majority() {
 /// An operator has given the node another member's address by mistake.
 #[test]
 fn claimed_address_moves_no_member() {
-    let mut net = Net::three();
-    let persisted = net.nodes.remove(&address(3)).unwrap().persisted;
+    let mut net = Net::default().with_nodes(3);
+    let persisted = net.kill(3);
     net.start(3, 1, persisted);
     let liar = net.nodes[&address(3)].member.consensus.own().member.id();
     let claim = swim::Member {
@@ -642,21 +625,17 @@ fn claimed_address_moves_no_member() {
     };
     let now = net.now();
     let member = &mut net.nodes.get_mut(&address(1)).unwrap().member;
-    assert!(member.record_node(&claim), "it is elsewhere");
+    assert!(member.record_node(&claim), "the address has changed");
     member.publish_addresses(now);
     net.drain(address(1));
-    let current_addresses: Vec<_> =
-        net.state(1).topology.members.iter().map(|it| it.address).collect();
-    assert_eq!(current_addresses, [address(1), address(2), address(2)]);
+    assert_eq!(member_addresses(&net.state(1).topology), [1, 2, 2].map(address));
 }
 
 /// Two of five members find each other first. The others start later without knowing the current
 /// addresses of those two.
 #[test]
 fn minority_keeps_trying_its_seeds() {
-    let mut net = Net::default();
-    (1..=5).for_each(|number| net.start(number, 1, None));
-    net.run(Duration::from_secs(10));
+    let mut net = Net::default().with_nodes(5);
     let mut before = std::mem::take(&mut net.nodes);
     net.packets.clear();
     let addresses = [11, 12, 13, 14, 15].map(address);
@@ -678,7 +657,7 @@ fn joining_node_follows_moved_first_node() {
     net.start(1, 1, None);
     net.run(Duration::from_secs(3));
     let epoch = Epoch(net.state(1).topology.epoch);
-    let persisted = net.nodes.remove(&address(1)).unwrap().persisted;
+    let persisted = net.kill(1);
     net.start(2, 1, None);
     net.handle(address(2), Input::Heard(address(1), epoch));
     let now = net.now();

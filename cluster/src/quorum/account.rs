@@ -20,7 +20,6 @@ pub(super) struct Charge {
 }
 
 impl Account {
-    /// Returns the bytes currently charged.
     pub(super) fn bytes(&self) -> usize {
         self.bytes.get()
     }

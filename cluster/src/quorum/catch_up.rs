@@ -17,7 +17,7 @@ pub(super) const BATCH_COUNT: usize = 128;
 /// Delay before catch-up of a peer resumes after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// The position at which a slice of the sync log ended.
+/// Where a slice of the sync log ended. The fields are those of [`LogSlice`](super::LogSlice).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct SliceEnd {
     pub(super) next: u64,
@@ -35,8 +35,9 @@ pub struct Missed {
 }
 
 /// The catch-up progress of one peer.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct PeerCatchUp {
+    /// Sequence number at which the next batch starts; `None` if the peer is up to date.
     from: Option<u64>,
     batch: Option<Batch>,
     resume_at: Instant,
@@ -46,6 +47,7 @@ struct PeerCatchUp {
 /// A batch of sync log entries that is being read or sent.
 #[derive(Clone, Copy, Debug)]
 struct Batch {
+    /// Sequence number of the first entry after the batch.
     next: u64,
     outstanding: usize,
     has_failed: bool,
@@ -56,7 +58,6 @@ struct Batch {
     missed_since: Option<u64>,
 }
 
-/// The catch-up state of all peers.
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
     peers: BTreeMap<NodeId, PeerCatchUp>,
@@ -65,12 +66,7 @@ pub(super) struct CatchUp {
 impl CatchUp {
     /// Records that a peer may have missed an entry.
     pub(super) fn missed(&mut self, peer: NodeId, sequence: u64) {
-        let progress = self.peers.entry(peer).or_insert(PeerCatchUp {
-            from: None,
-            batch: None,
-            resume_at: Instant::ZERO,
-            lost_count: 0,
-        });
+        let progress = self.peers.entry(peer).or_default();
         probe!(progress.batch.is_some(), "mark during an excerpt");
         let first = match &mut progress.batch {
             Some(batch) => &mut batch.missed_since,
@@ -101,13 +97,16 @@ impl CatchUp {
     /// Returns the earliest time at which a peer's catch-up may resume. Catch-up backs off after a
     /// failure.
     pub(super) fn resume_at(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<Instant> {
-        let is_waiting =
-            |progress: &&PeerCatchUp| progress.from.is_some() && progress.batch.is_none();
-        let peers = self
-            .peers
+        self.peers
             .iter()
-            .filter(|(peer, progress)| is_waiting(progress) && is_reachable(**peer));
-        peers.map(|(_, progress)| progress.resume_at).min()
+            .filter(|(peer, it)| it.from.is_some() && it.batch.is_none() && is_reachable(**peer))
+            .map(|(_, progress)| progress.resume_at)
+            .min()
+    }
+
+    /// Starts a placeholder batch, so that the peer is not due while the driver reads the log.
+    pub(super) fn start_read(&mut self, now: Instant, peer: NodeId, from: u64) {
+        self.start_batch(now, peer, SliceEnd { next: from, lost_count: 0, is_last: false }, 1);
     }
 
     /// Starts a batch from the sync log, of which `outstanding` entries were sent. The batch may
@@ -121,10 +120,7 @@ impl CatchUp {
     ) {
         assert!(outstanding <= BATCH_COUNT);
         let progress = self.peers.get_mut(&peer).expect("the peer is catching up");
-        assert!(
-            progress.from.is_some_and(|from| from <= next),
-            "a batch continues where the previous one ended"
-        );
+        assert!(progress.from.is_some_and(|from| from <= next), "catch-up only moves forward");
         progress.lost_count += lost_count;
         let missed_since = progress.batch.take().and_then(|previous| previous.missed_since);
         progress.batch =
@@ -157,11 +153,9 @@ impl CatchUp {
         } else {
             progress.from = (!batch.is_last).then_some(batch.next);
         }
-        let first = [progress.from, batch.missed_since].into_iter().flatten().min();
-        progress.from = first;
+        progress.from = progress.from.into_iter().chain(batch.missed_since).min();
     }
 
-    /// Returns the missed writes of each lagging peer.
     pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, Missed)> {
         self.peers.iter().filter_map(|(peer, progress)| {
             let from = progress.from?;
@@ -180,14 +174,14 @@ mod tests {
     use super::*;
 
     const PEER: NodeId = NodeId(2);
+    const OTHER: NodeId = NodeId(3);
 
     #[test]
     fn write_missed_during_log_read_is_remembered() {
         let (mut catch_up, now) = (CatchUp::default(), Instant::ZERO);
         catch_up.missed(PEER, 5);
         assert_eq!(catch_up.due(now, |_| true), Some((PEER, 5)));
-        // First the read is requested from the driver, then the driver returns the rest of the log.
-        catch_up.start_batch(now, PEER, SliceEnd { next: 5, lost_count: 0, is_last: false }, 1);
+        catch_up.start_read(now, PEER, 5);
         catch_up.missed(PEER, 9);
         catch_up.start_batch(now, PEER, SliceEnd { next: 8, lost_count: 0, is_last: true }, 3);
         for _ in 0..3 {
@@ -197,28 +191,16 @@ mod tests {
         assert_eq!(catch_up.lags().next(), Some((PEER, Missed { from: 9, lost_count: 0 })));
     }
 
-    const OTHER: NodeId = NodeId(3);
-
-    /// Returns the first entry that a peer has missed, if any.
     fn missed_from(catch_up: &CatchUp, peer: NodeId) -> Option<u64> {
         catch_up.lags().find(|it| it.0 == peer).map(|(_, missed)| missed.from)
     }
 
     /// Reads a batch for the peer, up to entry 8, and sends `sent` entries of it.
     fn send(catch_up: &mut CatchUp, is_last: bool, sent: usize) {
-        let (_, from) = catch_up.due(Instant::ZERO, |_| true).expect("it has missed something");
-        catch_up.start_batch(
-            Instant::ZERO,
-            PEER,
-            SliceEnd { next: from, lost_count: 0, is_last: false },
-            1,
-        );
-        catch_up.start_batch(
-            Instant::ZERO,
-            PEER,
-            SliceEnd { next: 8, lost_count: 0, is_last },
-            sent,
-        );
+        let now = Instant::ZERO;
+        let (_, from) = catch_up.due(now, |_| true).expect("the peer is lagging");
+        catch_up.start_read(now, PEER, from);
+        catch_up.start_batch(now, PEER, SliceEnd { next: 8, lost_count: 0, is_last }, sent);
     }
 
     #[test]
@@ -244,9 +226,9 @@ mod tests {
         catch_up.missed(PEER, 5);
         send(&mut catch_up, false, 2);
         catch_up.on_reply(Instant::ZERO, PEER, true);
-        assert_eq!(missed_from(&catch_up, PEER), Some(5), "the other may be lost");
+        assert_eq!(missed_from(&catch_up, PEER), Some(5), "one entry is unconfirmed");
         catch_up.on_reply(Instant::ZERO, PEER, true);
-        assert_eq!(missed_from(&catch_up, PEER), Some(8), "what comes after the batch");
+        assert_eq!(missed_from(&catch_up, PEER), Some(8));
         // No entry of the next batch is for this peer.
         send(&mut catch_up, true, 0);
         assert_eq!(missed_from(&catch_up, PEER), None);
@@ -254,10 +236,9 @@ mod tests {
         assert_eq!(catch_up.resume_at(|_| true), None);
         catch_up.on_reply(Instant::ZERO, PEER, true);
         catch_up.on_reply(Instant::ZERO, OTHER, true);
-        assert_eq!(catch_up.lags().count(), 0, "what answers nothing changes nothing");
+        assert_eq!(catch_up.lags().count(), 0, "unexpected replies are ignored");
     }
 
-    /// An unconfirmed batch is resent after a delay.
     #[test]
     fn unconfirmed_batch_is_sent_again() {
         for confirmed in [[true, false], [false, true], [false, false]] {
@@ -283,11 +264,7 @@ mod tests {
         catch_up.missed(OTHER, 6);
         assert_eq!(catch_up.due(Instant::ZERO, |peer| peer == OTHER), Some((OTHER, 6)));
         assert_eq!(catch_up.due(Instant::ZERO, |_| false), None);
-        assert_eq!(
-            catch_up.resume_at(|_| false),
-            None,
-            "the return of the peer is a separate event"
-        );
+        assert_eq!(catch_up.resume_at(|_| false), None, "an unreachable peer needs no timer");
         assert_eq!(catch_up.resume_at(|peer| peer == OTHER), Some(Instant::ZERO));
     }
 
@@ -296,12 +273,8 @@ mod tests {
         let mut catch_up = CatchUp::default();
         for (peer, lost_count) in [(PEER, 3), (OTHER, 4), (PEER, 10)] {
             catch_up.missed(peer, 5);
-            catch_up.start_batch(
-                Instant::ZERO,
-                peer,
-                SliceEnd { next: 9, lost_count, is_last: false },
-                0,
-            );
+            let end = SliceEnd { next: 9, lost_count, is_last: false };
+            catch_up.start_batch(Instant::ZERO, peer, end, 0);
         }
         assert_eq!(catch_up.lost_count(), 17);
         let lags: Vec<_> = catch_up.lags().collect();

@@ -38,26 +38,28 @@ pub(super) fn is_expired(record: &Mutation<'_>, wall: WallTime) -> bool {
     }
 }
 
+fn decode(record: &Archive) -> Mutation<'_> {
+    mutation::access(record).expect("a local archive is valid")
+}
+
 /// Returns the expiry of a serialized record, whether past or future.
 pub(super) fn expiry_of(record: Option<&Archive>) -> Option<WallTime> {
-    mutation::access(record?).expect("a local archive is valid").expires_at
+    decode(record?).expires_at
 }
 
 /// Returns true if a serialized record has expired at `wall`, and false without a record.
 pub(super) fn is_archive_expired(record: Option<&Archive>, wall: WallTime) -> bool {
-    record.is_some_and(|it| {
-        is_expired(&mutation::access(it).expect("a local archive is valid"), wall)
-    })
+    record.is_some_and(|it| is_expired(&decode(it), wall))
 }
 
 /// Returns the record as a client may see it, with the value removed if it has expired.
 pub(super) fn apply_expiry(record: Option<Archive>, wall: WallTime) -> Option<Archive> {
-    if !is_archive_expired(record.as_ref(), wall) {
-        return record;
+    let record = record?;
+    let decoded = decode(&record);
+    if is_expired(&decoded, wall) {
+        return Some(Rc::new(mutation::encode(&Mutation { value: None, ..decoded })));
     }
-    let record = record.expect("an expired record exists");
-    let expired = mutation::access(&record).expect("a local archive is valid");
-    Some(Rc::new(mutation::encode(&Mutation { value: None, ..expired })))
+    Some(record)
 }
 
 /// Returns the record that a read-modify-write proposes, or a tombstone if the new value has

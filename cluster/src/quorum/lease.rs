@@ -82,6 +82,7 @@ pub(super) fn may_hold(view: &View, node: NodeId, token: Token) -> bool {
 pub struct Grants {
     /// The duration of a lease, or `None` if leases are disabled.
     term: Option<Duration>,
+    /// The holder and expiry of each slot's latest lease.
     by_slot: FxHashMap<Slot, (NodeId, Instant)>,
     /// The expiry of leases that an earlier process may have granted. `None` until this node is a
     /// member.
@@ -231,7 +232,7 @@ impl HeldLeases {
         self.bytes < HELD_BYTES_MAX
     }
 
-    /// Stores the lease obtained by a read that was sent at `sent`.
+    /// Stores the lease obtained by a read. Its term counts from the time the read was sent.
     pub(super) fn insert_lease(
         &mut self,
         (token, key): (Token, Rc<[u8]>),
@@ -247,7 +248,7 @@ impl HeldLeases {
         self.bytes += bytes;
         self.expiries.push_back((until, token, bytes));
         self.by_token.insert(token, HeldLease { key, version, since, until, wall_until });
-        assert!(self.by_token.len() <= self.expiries.len(), "each lease has an end");
+        assert!(self.by_token.len() <= self.expiries.len(), "each lease has an expiry");
     }
 }
 

@@ -2,7 +2,7 @@
 //! the data.
 //!
 //! ```text
-//!   client -- begin --> Coordinator -- Write, Read, Prepare, Accept --> Replica -- Records (a store)
+//!   client -- begin --> Coordinator -- Write, Read, Prepare, Accept --> Replica -- RecordStore
 //!          <-- Done --              <-- Written, Found, Promised, .. --
 //! ```
 //!
@@ -57,5 +57,5 @@ pub use self::replica::{
     Applied, Busy, Context, Hold, PROMISE_BOUND_MARGIN, PROMISE_COUNT_MAX, Records, Replica,
     ReplicaState, Response, Unready, comparable,
 };
+pub use self::thresholds::Quorums;
 pub use self::view::View;
-pub use crate::quorum::thresholds::Quorums;

@@ -12,7 +12,7 @@ use crate::topology::replica_set::ReplicaSet;
 use crate::wire::message::Reason;
 
 use super::account::Charge;
-use crate::quorum::thresholds::Quorum;
+use super::thresholds::Quorum;
 
 /// The ID of an operation. It is unique on its core for the lifetime of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -127,7 +127,6 @@ pub enum Why {
     Overloaded,
 }
 
-/// Returns the error message for a rejection.
 const fn describe(reason: Reason) -> &'static str {
     match reason {
         Reason::Epoch | Reason::Frozen | Reason::NotMine => "the topology is being changed",
@@ -148,13 +147,13 @@ pub(super) enum Status {
     Unsent,
     /// The request must be retried later, because the replica's topology differs or is changing.
     RetryPending(Reason),
-    // The request was sent, and its reply is outstanding.
+    /// The request was sent, and its reply is outstanding.
     Sent,
-    // The replica has acknowledged the request.
+    /// The replica counts towards the quorum.
     Yes,
-    // The replica has rejected the request.
+    /// The replica has rejected the request, and a retry would not help.
     No(Reason),
-    // The replica has promised or accepted a higher version.
+    /// The replica has promised or accepted a higher version.
     Preempted,
     /// The replica discarded a plain write in favor of a newer record, which may have been
     /// acknowledged before the write started.
@@ -175,12 +174,13 @@ impl Status {
     }
 }
 
-/// The replicas of an operation's key.
+/// The replicas of an operation's key, each with the status of its request.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Targets {
     pub(super) nodes: SmallVec<[(NodeId, Status); 5]>,
-    /// The first `present_count` nodes form the current set. The bits of `next` mark the next set.
+    /// The current set is a prefix of `nodes` with this length.
     present_count: usize,
+    /// Bit `n` is set if `nodes[n]` is in the next set.
     next: u32,
     /// See [`ReplicaSet::since`].
     since: u64,
@@ -208,6 +208,7 @@ impl Targets {
         self.since
     }
 
+    /// Returns false, and changes nothing, if `node` is not a target.
     pub(super) fn set(&mut self, node: NodeId, status: Status) -> bool {
         let Some(entry) = self.nodes.iter_mut().find(|it| it.0 == node) else { return false };
         entry.1 = status;
@@ -218,12 +219,23 @@ impl Targets {
         self.nodes.iter().find(|it| it.0 == node).map(|it| it.1)
     }
 
+    /// Returns true if the reply of `node` is outstanding.
+    pub(super) fn awaits(&self, node: NodeId) -> bool {
+        self.status(node) == Some(Status::Sent)
+    }
+
     pub(super) fn count(&self, predicate: impl Fn(Status) -> bool) -> usize {
         self.nodes.iter().filter(|it| predicate(it.1)).count()
     }
 
-    /// Checks whether the replicas matching `predicate` form a quorum in both sets. Returns `None` if they
-    /// do, and otherwise the matching and required counts of the first set that falls short.
+    /// Returns true if the replicas matching `predicate` form a quorum in both sets.
+    #[inline]
+    pub(super) fn has_quorum(&self, quorum: Quorum, predicate: impl Fn(Status) -> bool) -> bool {
+        self.shortfall(quorum, predicate).is_none()
+    }
+
+    /// Returns the matching and required counts of the first set in which the replicas matching
+    /// `predicate` are not a quorum.
     #[inline]
     pub(super) fn shortfall(
         &self,
@@ -243,7 +255,6 @@ impl Targets {
         (next < quorum.next).then_some((next, quorum.next))
     }
 
-    /// Returns the failure reason for an operation that has timed out.
     pub(super) fn timed_out(&self, quorum: Quorum) -> Why {
         match (self.refusal(), self.shortfall(quorum, |it| it == Status::Yes)) {
             (Some(reason), _) => Why::Refused(reason),
@@ -262,9 +273,8 @@ impl Targets {
         self.count(|it| matches!(it, Status::Yes | Status::Sent | Status::Lost)) > 0
     }
 
-    /// Returns the last rejection, if any.
     pub(super) fn refusal(&self) -> Option<Reason> {
-        self.nodes.iter().rev().find_map(|it| match it.1 {
+        self.nodes.iter().rev().find_map(|&(_, status)| match status {
             Status::No(reason) | Status::RetryPending(reason) => Some(reason),
             _ => None,
         })
@@ -297,7 +307,9 @@ pub(super) struct Common {
 pub(super) struct ReplicaRecord {
     pub(super) from: NodeId,
     pub(super) rank: Rank,
+    /// False if a repair may have merged the record below a promise.
     pub(super) is_in_order: bool,
+    /// `None` if the replica has no record, or if the record cannot be the result and was dropped.
     pub(super) record: Option<Archive>,
     pub(super) charge: Option<Rc<Charge>>,
 }
@@ -317,19 +329,30 @@ pub(super) fn newest(reported: &[ReplicaRecord]) -> Option<&ReplicaRecord> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     const FULL: Status = Status::No(Reason::DiskFull);
     const MOVED: Status = Status::RetryPending(Reason::Epoch);
 
-    fn set(nodes: &[u16]) -> ReplicaSet {
-        ReplicaSet::stable(nodes.iter().map(|node| NodeId(*node)).collect(), 1)
+    pub(in crate::quorum) fn op_meta(level: Level) -> Common {
+        let key = Rc::from(&b"k"[..]);
+        let client = ClientId::default();
+        Common { token: Token::MIN, key, client, level, deadline: Instant::ZERO, charge: None }
+    }
+
+    pub(in crate::quorum) fn stable_set(nodes: &[u16], epoch: u64) -> ReplicaSet {
+        ReplicaSet::stable(nodes.iter().copied().map(NodeId).collect(), epoch)
+    }
+
+    /// Returns nodes 1 to 3 in epoch 1, each with a request outstanding.
+    pub(in crate::quorum) fn sent_targets() -> Targets {
+        targets(&[1, 2, 3].map(|node| (node, Status::Sent)))
     }
 
     fn targets(statuses: &[(u16, Status)]) -> Targets {
         let nodes: Vec<u16> = statuses.iter().map(|(node, _)| *node).collect();
-        let mut targets = Targets::new(&set(&nodes));
+        let mut targets = Targets::new(&stable_set(&nodes, 1));
         for (node, status) in statuses {
             targets.set(NodeId(*node), *status);
         }
@@ -338,7 +361,7 @@ mod tests {
 
     #[test]
     fn replica_status_determines_counts() {
-        // Columns: acknowledged, may acknowledge, may have applied, is settled, needs a retry.
+        // Columns: acknowledged, may acknowledge, may have applied, is complete, needs a retry.
         let table = [
             (Status::Unsent, [false, false, false, true, false]),
             (MOVED, [false, true, false, false, true]),
@@ -350,12 +373,8 @@ mod tests {
         ];
         for (status, [ack_count, may_ack, may_be_applied, is_settled, needs_retry]) in table {
             let one = targets(&[(1, Status::Unsent), (2, status)]);
-            let possible_acks = one.count(Status::may_acknowledge);
-            assert_eq!(
-                (one.ack_count(), possible_acks),
-                (ack_count.into(), may_ack.into()),
-                "{status:?}"
-            );
+            assert_eq!(one.ack_count(), usize::from(ack_count), "{status:?}");
+            assert_eq!(one.count(Status::may_acknowledge), usize::from(may_ack), "{status:?}");
             assert_eq!(one.may_be_applied(), may_be_applied, "{status:?}");
             assert_eq!(one.is_settled(), is_settled, "{status:?}");
             assert_eq!(one.needs_retry(), needs_retry, "{status:?}");
@@ -368,25 +387,18 @@ mod tests {
         let nodes = |numbers: [u16; 3]| numbers.map(NodeId);
         let mut moving = Targets::new(&ReplicaSet::moving(&nodes([1, 2, 3]), &nodes([2, 3, 4]), 1));
         let quorum = Quorum { present: 2, next: 2 };
-        let mut shortfall_with = |node, shortfall| {
-            moving.set(NodeId(node), Status::Yes);
-            assert_eq!(moving.shortfall(quorum, |it| it == Status::Yes), shortfall);
+        let mut shortfall_after = |node, status| {
+            moving.set(NodeId(node), status);
+            moving.shortfall(quorum, |it| it == Status::Yes)
         };
-        shortfall_with(1, Some((1, 2)));
-        shortfall_with(2, Some((1, 2)));
-        shortfall_with(4, None);
-        moving.set(NodeId(4), Status::Sent);
-        assert_eq!(
-            moving.shortfall(quorum, |it| it == Status::Yes),
-            Some((1, 2)),
-            "of the next set"
-        );
-        moving.set(NodeId(1), Status::Lost);
-        moving.set(NodeId(3), Status::Yes);
-        assert_eq!(moving.shortfall(quorum, |it| it == Status::Yes), None, "those two are in both");
+        assert_eq!(shortfall_after(1, Status::Yes), Some((1, 2)));
+        assert_eq!(shortfall_after(2, Status::Yes), Some((1, 2)));
+        assert_eq!(shortfall_after(4, Status::Yes), None);
+        assert_eq!(shortfall_after(4, Status::Sent), Some((1, 2)), "the next set is short");
+        shortfall_after(1, Status::Lost);
+        assert_eq!(shortfall_after(3, Status::Yes), None, "nodes 2 and 3 are in both sets");
     }
 
-    /// A timeout reports the counts of the set that was too slow.
     #[test]
     fn timeout_counts_the_slower_set() {
         let nodes = |numbers: [u16; 3]| numbers.map(NodeId);
@@ -419,15 +431,9 @@ mod tests {
         let reported = |from, number| {
             let version = Version { timestamp: crate::model::Timestamp(number), node: NodeId(1) };
             let rank = Rank { version, has_value: true };
-            ReplicaRecord {
-                from: NodeId(from),
-                rank,
-                is_in_order: true,
-                record: None,
-                charge: None,
-            }
+            ReplicaRecord { from, rank, is_in_order: true, record: None, charge: None }
         };
-        let reported = [reported(1, 4), reported(2, 5), reported(3, 5)];
+        let reported = [reported(NodeId(1), 4), reported(NodeId(2), 5), reported(NodeId(3), 5)];
         assert_eq!(newest(&reported).map(|it| it.from), Some(NodeId(2)));
         assert!(newest(&[]).is_none());
     }

@@ -10,7 +10,7 @@
 //! - A pipeline starts with an undecided write, which is not blocked. All other operations in it
 //!   are blocked.
 
-use std::collections::hash_map::Entry as MapEntry;
+use std::collections::hash_map::Entry;
 
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
@@ -48,7 +48,7 @@ impl Pipelines {
 
     /// Removes an operation. If it was the first and others remain, returns the new first one.
     pub(super) fn remove(&mut self, common: &Common, id: OpId) -> Option<OpId> {
-        let MapEntry::Occupied(mut entry) = self.0.entry((common.token, common.client)) else {
+        let Entry::Occupied(mut entry) = self.0.entry((common.token, common.client)) else {
             unreachable!("the operation is in a pipeline")
         };
         let ops = entry.get_mut();

@@ -1,5 +1,5 @@
-//! Quorum read: returns the newest record among `needed` distinct replicas or, for a linearizable
-//! read, the record that a majority agrees on.
+//! Quorum read: returns the newest record among R distinct replicas or, for a linearizable read,
+//! the record that a majority agrees on.
 //!
 //! A read sends nothing itself. Each call returns its progress.
 //!
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use smallvec::SmallVec;
 
-use super::op::{Common, Rank, ReplicaRecord, Status, Targets, Why, newest};
+use super::op::{Common, Level, Rank, ReplicaRecord, Status, Targets, Why, newest};
 use crate::model::{NodeId, Version};
 use crate::mutation::Archive;
 use crate::quorum::thresholds::Quorum;
@@ -53,7 +53,6 @@ pub(super) struct QuorumRead {
     pub(super) common: Common,
     pub(super) targets: Targets,
     pub(super) quorum: Quorum,
-    must_agree: bool,
     received: SmallVec<[ReplicaRecord; 5]>,
     /// The attempt number. Replies to earlier attempts are ignored.
     pub(super) attempt: u8,
@@ -64,19 +63,16 @@ pub(super) struct QuorumRead {
 }
 
 impl QuorumRead {
-    pub(super) fn new(common: Common, targets: Targets, quorum: Quorum, must_agree: bool) -> Self {
-        let (received, lease_use) = (SmallVec::new(), LeaseUse::No);
-        let (attempt, is_decided, is_blocked) = (0, false, false);
+    pub(super) fn new(common: Common, targets: Targets, quorum: Quorum) -> Self {
         Self {
             common,
             targets,
             quorum,
-            must_agree,
-            received,
-            attempt,
-            is_decided,
-            is_blocked,
-            lease_use,
+            received: SmallVec::new(),
+            attempt: 0,
+            is_decided: false,
+            is_blocked: false,
+            lease_use: LeaseUse::No,
         }
     }
 
@@ -85,10 +81,9 @@ impl QuorumRead {
         newest(&self.received).is_none_or(|newest| newest.rank < rank)
     }
 
-    /// Handles a replica's record.
+    /// Counts a replica's record, unless the reply is a duplicate or was not requested.
     pub(super) fn on_replica_record(&mut self, received: ReplicaRecord) -> ReadProgress {
-        let is_in_flight = matches!(self.targets.status(received.from), Some(Status::Sent));
-        if !is_in_flight {
+        if !self.targets.awaits(received.from) {
             return ReadProgress::Pending;
         }
         self.targets.set(received.from, Status::Yes);
@@ -132,7 +127,7 @@ impl QuorumRead {
         if self.is_decided || self.is_blocked {
             return ReadProgress::Pending;
         }
-        if self.targets.shortfall(self.quorum, |it| it == Status::Yes).is_some() {
+        if !self.targets.has_quorum(self.quorum, |it| it == Status::Yes) {
             let Some((reachable, needed)) =
                 self.targets.shortfall(self.quorum, Status::may_acknowledge)
             else {
@@ -142,20 +137,18 @@ impl QuorumRead {
             let too_few = Why::TooFew { reachable, needed };
             return ReadProgress::Failed(self.targets.refusal().map_or(too_few, Why::Refused));
         }
-        if self.must_agree && !self.replicas_agree() {
-            self.is_decided = true;
+        self.is_decided = true;
+        if self.common.level == Level::Linearizable && !self.replicas_agree() {
             return ReadProgress::Disagreed;
         }
-        self.is_decided = true;
         assert!(self.received.len() >= self.quorum.present.max(self.quorum.next));
-        let newest = newest(&self.received).expect("at least one is needed");
+        let newest = newest(&self.received).expect("a quorum is not empty");
         ReadProgress::Decided(newest.record.clone())
     }
 
     fn replicas_agree(&self) -> bool {
-        self.received
-            .iter()
-            .all(|it| it.is_in_order && it.rank.version == self.received[0].rank.version)
+        let version = self.received[0].rank.version;
+        self.received.iter().all(|it| it.is_in_order && it.rank.version == version)
     }
 
     /// Fails the read at its deadline.
@@ -204,30 +197,12 @@ mod tests {
     use super::*;
     use crate::model::Timestamp;
     use crate::mutation::{self, Mutation};
-    use crate::quorum::op::{ClientId, Level};
-    use crate::time::Instant;
-    use crate::token::Token;
+    use crate::quorum::op::tests::{op_meta, sent_targets, stable_set};
     use crate::wire::message::Reason;
 
-    /// Returns a read that has been sent to three replicas.
-    fn read(needed: usize, must_agree: bool) -> QuorumRead {
-        let common = Common {
-            token: Token::MIN,
-            key: Rc::from(&b"k"[..]),
-            client: ClientId::default(),
-            level: Level::Quorum,
-            deadline: Instant::ZERO,
-            charge: None,
-        };
-        let mut targets = Targets::new(&set([1, 2, 3]));
-        for node in 1..=3 {
-            targets.set(NodeId(node), Status::Sent);
-        }
-        QuorumRead::new(common, targets, Quorum::of(needed), must_agree)
-    }
-
-    fn set(nodes: [u16; 3]) -> ReplicaSet {
-        ReplicaSet::stable(nodes.into_iter().map(NodeId).collect(), 1)
+    /// Returns a read that was sent to three replicas and needs two replies.
+    fn sent_read(level: Level) -> QuorumRead {
+        QuorumRead::new(op_meta(level), sent_targets(), Quorum::of(2))
     }
 
     /// Returns a replica's reply: a version, with or without a value.
@@ -239,129 +214,107 @@ mod tests {
         ReplicaRecord { from: NodeId(from), rank, is_in_order: true, record, charge: None }
     }
 
-    /// Summarizes the progress of a read as one word and the value found.
-    fn outcome(progress: &ReadProgress) -> (&'static str, Option<Vec<u8>>) {
+    /// A comparable form of [`ReadProgress`].
+    #[derive(Debug, PartialEq)]
+    enum Summary {
+        Pending,
+        Found(Option<Vec<u8>>),
+        Diverged,
+        Failed(Why),
+    }
+    use Summary::{Diverged, Failed, Found, Pending};
+
+    fn summary(progress: ReadProgress) -> Summary {
         match progress {
-            ReadProgress::Pending => ("pending", None),
-            ReadProgress::Disagreed => ("disagreed", None),
-            ReadProgress::Failed(_) => ("failed", None),
+            ReadProgress::Pending => Pending,
+            ReadProgress::Disagreed => Diverged,
+            ReadProgress::Failed(why) => Failed(why),
             ReadProgress::Decided(record) => {
                 let record = record.as_ref().map(|it| mutation::access(it).unwrap());
-                ("decided", record.and_then(|it| it.value.map(<[u8]>::to_vec)))
+                Found(record.and_then(|it| it.value.map(<[u8]>::to_vec)))
             }
         }
     }
 
-    const PENDING: (&str, Option<Vec<u8>>) = ("pending", None);
-
-    fn found(value: &[u8]) -> (&'static str, Option<Vec<u8>>) {
-        ("decided", Some(value.to_vec()))
+    fn deliver(read: &mut QuorumRead, from: u16, timestamp: u64, value: &[u8]) -> Summary {
+        summary(read.on_replica_record(received(from, timestamp, Some(value))))
     }
 
-    /// The read returns the newest record among the required number of distinct replicas.
+    fn found(value: &[u8]) -> Summary {
+        Found(Some(value.to_vec()))
+    }
+
     #[test]
     fn read_finds_newest_of_distinct_replicas() {
-        let mut read = read(2, false);
-        assert_eq!(outcome(&read.on_replica_record(received(1, 5, Some(b"old")))), PENDING);
-        assert_eq!(outcome(&read.on_replica_record(received(1, 5, Some(b"old")))), PENDING, "once");
-        assert_eq!(
-            outcome(&read.on_replica_record(received(9, 8, Some(b"foreign")))),
-            PENDING,
-            "not a replica"
-        );
-        assert_eq!(outcome(&read.on_replica_record(received(3, 7, Some(b"new")))), found(b"new"));
-        assert_eq!(
-            outcome(&read.on_replica_record(received(2, 9, Some(b"late")))),
-            PENDING,
-            "it is decided"
-        );
-        assert_eq!(outcome(&read.on_timeout()), PENDING);
+        let mut read = sent_read(Level::Quorum);
+        assert_eq!(deliver(&mut read, 1, 5, b"old"), Pending);
+        assert_eq!(deliver(&mut read, 1, 5, b"old"), Pending, "duplicate");
+        assert_eq!(deliver(&mut read, 9, 8, b"foreign"), Pending, "not a replica");
+        assert_eq!(deliver(&mut read, 3, 7, b"new"), found(b"new"));
+        assert_eq!(deliver(&mut read, 2, 9, b"late"), Pending, "already decided");
+        assert_eq!(summary(read.on_timeout()), Pending);
     }
 
-    /// For equal versions the record with a value wins, and only a higher-ranked record is
-    /// retained.
     #[test]
     fn read_prefers_values_and_newer_versions() {
-        let mut read = read(2, false);
+        let mut read = sent_read(Level::Quorum);
         read.on_replica_record(received(1, 5, None));
         assert!(read.needs_record(received(2, 5, Some(b"v")).rank));
-        assert!(!read.needs_record(received(2, 5, None).rank), "it is known");
+        assert!(!read.needs_record(received(2, 5, None).rank), "equal rank");
         assert!(!read.needs_record(received(2, 4, Some(b"u")).rank));
         assert!(read.needs_record(received(2, 6, None).rank));
-        assert_eq!(outcome(&read.on_replica_record(received(2, 5, Some(b"v")))), found(b"v"));
+        assert_eq!(deliver(&mut read, 2, 5, b"v"), found(b"v"));
     }
 
     #[test]
     fn replicas_agree_when_all_accepted_one_version() {
-        let agree = |second: ReplicaRecord| {
-            let mut read = read(2, true);
-            assert_eq!(outcome(&read.on_replica_record(received(1, 5, Some(b"v")))), PENDING);
-            let first = outcome(&read.on_replica_record(second));
-            assert_eq!(
-                outcome(&read.on_replica_record(received(3, 5, Some(b"v")))),
-                PENDING,
-                "it ends once"
-            );
-            first
-        };
-        assert_eq!(agree(received(2, 5, Some(b"v"))), found(b"v"));
-        assert_eq!(agree(received(2, 6, Some(b"w"))).0, "disagreed");
-        assert_eq!(agree(received(2, 4, Some(b"u"))).0, "disagreed");
-        assert_eq!(
-            agree(ReplicaRecord { is_in_order: false, ..received(2, 5, Some(b"v")) }).0,
-            "disagreed"
-        );
+        for (second, expected) in [
+            (received(2, 5, Some(b"v")), found(b"v")),
+            (received(2, 6, Some(b"w")), Diverged),
+            (received(2, 4, Some(b"u")), Diverged),
+            (ReplicaRecord { is_in_order: false, ..received(2, 5, Some(b"v")) }, Diverged),
+        ] {
+            let mut read = sent_read(Level::Linearizable);
+            assert_eq!(deliver(&mut read, 1, 5, b"v"), Pending);
+            assert_eq!(summary(read.on_replica_record(second)), expected);
+            assert_eq!(deliver(&mut read, 3, 5, b"v"), Pending, "already decided");
+        }
     }
 
     #[test]
     fn read_fails_early_without_enough_replicas() {
-        let mut refused = read(2, false);
-        let full = Status::No(Reason::Failed);
-        assert_eq!(outcome(&refused.on_failure(NodeId(1), full)), PENDING);
+        let mut refused = sent_read(Level::Quorum);
+        let failed = Status::No(Reason::Failed);
+        assert_eq!(summary(refused.on_failure(NodeId(1), failed)), Pending);
         let progress = refused.on_failure(NodeId(2), Status::Lost);
-        assert!(
-            matches!(progress, ReadProgress::Failed(Why::Refused(Reason::Failed))),
-            "{progress:?}"
-        );
-        assert_eq!(outcome(&refused.on_failure(NodeId(3), full)), PENDING, "it ends once");
+        assert_eq!(summary(progress), Failed(Why::Refused(Reason::Failed)));
+        assert_eq!(summary(refused.on_failure(NodeId(3), failed)), Pending, "already decided");
 
-        let mut lost = read(2, false);
+        let mut lost = sent_read(Level::Quorum);
         lost.on_failure(NodeId(1), Status::Lost);
         let progress = lost.on_failure(NodeId(2), Status::Lost);
-        let too_few = Why::TooFew { reachable: 1, needed: 2 };
-        assert!(matches!(progress, ReadProgress::Failed(why) if why == too_few), "{progress:?}");
+        assert_eq!(summary(progress), Failed(Why::TooFew { reachable: 1, needed: 2 }));
     }
 
-    /// A timeout reports how many replicas replied.
     #[test]
     fn read_timeout_counts_the_answers() {
-        let mut silent = read(2, false);
-        silent.on_replica_record(received(1, 5, None));
-        let timed_out = Why::TimedOut { answered: 1, needed: 2 };
-        let progress = silent.on_timeout();
-        assert!(matches!(progress, ReadProgress::Failed(why) if why == timed_out), "{progress:?}");
-        assert_eq!(
-            outcome(&silent.on_replica_record(received(2, 5, None))),
-            PENDING,
-            "it is too late"
-        );
+        let mut slow = sent_read(Level::Quorum);
+        slow.on_replica_record(received(1, 5, None));
+        assert_eq!(summary(slow.on_timeout()), Failed(Why::TimedOut { answered: 1, needed: 2 }));
+        assert_eq!(summary(slow.on_replica_record(received(2, 5, None))), Pending, "too late");
 
-        let mut refused = read(2, false);
+        let mut refused = sent_read(Level::Quorum);
         refused.on_failure(NodeId(3), Status::RetryPending(Reason::Epoch));
-        let progress = refused.on_timeout();
-        assert!(
-            matches!(progress, ReadProgress::Failed(Why::Refused(Reason::Epoch))),
-            "{progress:?}"
-        );
+        assert_eq!(summary(refused.on_timeout()), Failed(Why::Refused(Reason::Epoch)));
     }
 
     /// A replica that returned an older version is reported once, with the newest record.
     #[test]
     fn stale_replica_is_repaired_once() {
-        let mut silent = read(2, false);
+        let mut silent = sent_read(Level::Quorum);
         silent.on_timeout();
         assert!(silent.take_stale().is_none(), "no replica has replied");
-        let mut read = read(2, false);
+        let mut read = sent_read(Level::Quorum);
         read.on_replica_record(received(1, 5, Some(b"old")));
         read.on_replica_record(received(2, 7, Some(b"new")));
         read.on_replica_record(received(3, 0, None));
@@ -374,14 +327,14 @@ mod tests {
     /// Replies from before a replica set change are discarded.
     #[test]
     fn replica_change_voids_earlier_answers() {
-        let mut read = read(2, false);
+        let mut read = sent_read(Level::Quorum);
         read.on_replica_record(received(1, 5, Some(b"v")));
-        read.retarget(&set([1, 2, 3]));
+        read.retarget(&stable_set(&[1, 2, 3], 1));
         assert_eq!(read.targets.status(NodeId(1)), Some(Status::Yes), "nothing has changed");
         let nodes = [1, 2, 3].map(NodeId);
         read.retarget(&ReplicaSet::moving(&nodes, &nodes, 77));
         assert_eq!((read.record_bytes(), read.targets.ack_count()), (0, 0));
-        assert_eq!(read.targets.status(NodeId(2)), Some(Status::Unsent), "all are asked again");
+        assert_eq!(read.targets.status(NodeId(2)), Some(Status::Unsent));
         assert_eq!(read.attempt, 1);
     }
 }

@@ -20,9 +20,9 @@
 //! A reader may return the version that a majority agrees on only if each of those replicas has
 //! accepted it. A repair also merges records below a promise, because the promised proposer may
 //! never return. If it does return, it does not know of the merged record and continues from the
-//! previous one. The replica therefore returns such a record with `is_in_order` unset, and the
-//! reader must run a round. The same applies below the floor, where promises may have been lost. An
-//! absent record always has `is_in_order` set.
+//! previous one. The replica therefore reports such a record as not accepted, and the reader must
+//! run a round. The same applies below the floor, where promises may have been lost. An absent
+//! record always counts as accepted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -49,13 +49,14 @@ pub const PROMISE_BOUND_MARGIN: Duration = Duration::from_millis(250);
 pub const PROMISE_COUNT_MAX: usize = 16 << 10;
 
 /// The store operations that a replica needs.
+///
+/// # Errors
+///
+/// A method that returns [`Unready`] leaves the store unchanged. Reads return [`Unready::Busy`] if
+/// the record must first be loaded from disk.
 pub trait Records {
     /// Returns the record of a key as it was accepted, or `None` without one. Tombstones are
     /// included, as are expired records, whose value may have been freed.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Unready::Busy`] if the record must first be read from disk.
     fn latest<'a>(
         &'a mut self,
         token: Token,
@@ -63,34 +64,18 @@ pub trait Records {
     ) -> Result<Option<Mutation<'a>>, Unready>;
 
     /// Returns the version of the key's record, or [`Version::ZERO`] without one.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Unready::Busy`] if the version must first be read from disk.
     fn version(&mut self, token: Token, key: &[u8]) -> Result<Version, Unready>;
 
-    /// Merges a mutation.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Unready`] and leaves the store unchanged.
+    /// Merges a mutation: the higher version wins.
     fn apply(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready>;
 
     /// Like [`Records::apply`], for a record fetched by anti-entropy. The store may use its
     /// reserved space.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Unready`] and leaves the store unchanged.
     fn repair(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<Applied, Unready> {
         self.apply(token, mutation)
     }
 
     /// Raises the bound up to which promises may be made.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Unready`] and leaves the store unchanged.
     fn promise(&mut self, through: Version) -> Result<(), Unready>;
 
     /// Returns the durable bound set by [`Records::promise`].
@@ -187,7 +172,6 @@ pub struct Response {
     pub hold: Hold,
 }
 
-/// The promise made for a key.
 #[derive(Clone, Copy, Debug)]
 struct Promise {
     ballot: Version,
@@ -256,7 +240,7 @@ impl Replica {
             // anti-entropy.
             Kind::Repair | Kind::Write | Kind::Prepare if version <= fence => {
                 probe!(kind == Kind::Repair, "late for the fence");
-                let preempted = Response::plain(request, ReplyKind::Preempted { by: fence.into() });
+                let preempted = Response::preempted(request, fence);
                 Ok(Response { reply: preempted.reply.filter(|_| request != 0), ..preempted })
             }
             Kind::Write => {
@@ -277,8 +261,7 @@ impl Replica {
             Kind::Prepare | Kind::PrepareBrief => {
                 self.prepare(records, header, token, mutation.key, version)
             }
-            // Range requests are handled by the owner of the store (see `comparable`), and
-            // watermarks by its driver.
+            // The owner of the store handles anti-entropy, and its driver handles watermarks.
             Kind::Clock | Kind::Compare | Kind::Mark | Kind::ReadWatermark => {
                 return Ok(refused(Reason::NotMine));
             }
@@ -319,7 +302,7 @@ impl Replica {
         // version.
         let bound = self.bound(mutation.key).max(records.floor());
         if mutation.version <= bound {
-            return Ok(Response::plain(request, ReplyKind::Preempted { by: bound.into() }));
+            return Ok(Response::preempted(request, bound));
         }
         let applied = records.apply(token, mutation)?;
         let (replaced, hold, record) = match applied {
@@ -330,10 +313,7 @@ impl Replica {
                     // The record was written while most clocks were wrong. It is not a concurrent
                     // write that may legitimately win, and no node can issue a higher version yet.
                     probe!(true, "a record from the future");
-                    return Ok(Response::plain(
-                        request,
-                        ReplyKind::Preempted { by: newest.into() },
-                    ));
+                    return Ok(Response::preempted(request, newest));
                 }
                 // Only the coordinator can tell whether that record is concurrent or was
                 // acknowledged earlier.
@@ -393,7 +373,7 @@ impl Replica {
         let is_repeated = accepted == ballot && ballot > self.floor && !is_overtaken;
         let may_accept = promise == Some(ballot) || ballot > bound;
         if !is_repeated && (!may_accept || accepted > ballot || purged_through >= ballot) {
-            return Ok(Response::plain(request, ReplyKind::Preempted { by: bound.into() }));
+            return Ok(Response::preempted(request, bound));
         }
         let applied = records.apply(token, mutation)?;
         // Otherwise the proposer would count a replica that does not hold the value.
@@ -437,7 +417,7 @@ impl Replica {
         let bound = self.bound(key).max(accepted).max(records.floor());
         probe!(ballot <= self.floor, "raised floor");
         if ballot <= bound {
-            return Ok(Response::plain(request, ReplyKind::Preempted { by: bound.into() }));
+            return Ok(Response::preempted(request, bound));
         }
         let found = records.latest(token, key)?;
         let is_in_order = self.is_in_order(key, found.as_ref());
@@ -450,7 +430,7 @@ impl Replica {
             let through = Version { timestamp: Timestamp::last_of(until), node: NodeId(u16::MAX) };
             records.promise(through)?;
         }
-        assert!(ballot <= records.promised(), "a promise is kept over a restart");
+        assert!(ballot <= records.promised(), "the durable bound covers every promise");
         self.record_promise(key, ballot);
         let kind = if is_brief {
             ReplyKind::PromisedBrief { is_in_order }
@@ -492,7 +472,7 @@ impl Replica {
         }
         self.by_version.insert((ballot, key.into()));
         if self.by_key.len() > PROMISE_COUNT_MAX {
-            let (version, key) = self.by_version.pop_first().expect("a promise is kept");
+            let (version, key) = self.by_version.pop_first().expect("the table is full");
             self.by_key.remove(&key);
             self.floor = self.floor.max(version);
         }
@@ -512,7 +492,7 @@ impl Replica {
         assert_eq!(self.by_key.len(), self.by_version.len());
         assert!(self.by_key.len() <= PROMISE_COUNT_MAX);
         let lowest = self.by_version.first().map(|(version, _)| *version);
-        assert!(lowest.is_none_or(|it| it >= self.floor), "the floor has the oldest promises");
+        assert!(lowest.is_none_or(|it| it >= self.floor), "no promise is below the floor");
     }
 }
 
@@ -585,6 +565,10 @@ fn may_have_lost_newer(
 }
 
 impl Response {
+    fn preempted(request: RequestId, by: Version) -> Self {
+        Self::plain(request, ReplyKind::Preempted { by: by.into() })
+    }
+
     const fn plain(request: RequestId, kind: ReplyKind) -> Self {
         Self { reply: Some(Reply::new(request, kind)), record: None, hold: Hold::Nothing }
     }

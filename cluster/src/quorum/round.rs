@@ -53,12 +53,10 @@ use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
-use super::Archive;
 use super::op::{Common, Rank, ReplicaRecord, Status, Targets, Why, newest};
+use super::thresholds::Quorum;
+use super::{Archive, OpId};
 use crate::model::{NodeId, Timestamp, Version};
-use crate::quorum::thresholds::Quorum;
-
-use super::OpId;
 use crate::probe;
 
 /// The phase of a round's current attempt.
@@ -105,6 +103,7 @@ pub(super) struct Round {
     pub(super) ballot: Version,
     /// The versions of intermediate results, which a later operation of the round has replaced.
     pub(super) superseded: BTreeMap<OpId, Version>,
+    /// Part of the request ID. It changes with each phase, so that stale replies are ignored.
     pub(super) attempt: u8,
     pub(super) attempt_count: u32,
     /// True if the key's replica set changed while the driver was computing the new value.
@@ -147,7 +146,7 @@ impl Round {
     /// Starts the prepare phase of a new attempt.
     pub(super) fn prepare(&mut self, targets: Targets, ballot: Version) {
         assert!(ballot > self.ballot);
-        assert_eq!(self.phase, Phase::Backoff, "one try at a time");
+        assert_eq!(self.phase, Phase::Backoff, "one attempt at a time");
         self.targets = targets;
         self.ballot = ballot;
         self.attempt = self.attempt.wrapping_add(1);
@@ -198,8 +197,8 @@ impl Round {
         {
             return self.evaluate();
         }
-        assert!(self.reported.len() >= self.targets.ack_count(), "each promise came with a copy");
-        let newest = newest(&self.reported).expect("at least one is needed").clone();
+        assert!(self.reported.len() >= self.targets.ack_count(), "every promise is recorded");
+        let newest = newest(&self.reported).expect("a quorum is not empty").clone();
         self.is_value_missing = newest.rank.has_value && newest.record.is_none();
         if self.is_value_missing {
             return RoundProgress::ValueMissing;
@@ -218,9 +217,7 @@ impl Round {
             }
             self.phase = Phase::Computing;
             probe!(true, "adopt");
-            return RoundProgress::Adopt(
-                self.retained.clone().expect("an uncertain try has proposed it"),
-            );
+            return RoundProgress::Adopt(self.retained.clone().expect("a value was proposed"));
         }
         self.phase = Phase::Computing;
         RoundProgress::Compute(newest.record, newest.rank.version)
@@ -264,7 +261,6 @@ impl Round {
         RoundProgress::Done
     }
 
-    /// Records that a replica has accepted the proposal.
     pub(super) fn on_accepted(&mut self, from: NodeId) -> RoundProgress {
         if self.phase != Phase::Accepting {
             return RoundProgress::Pending;
@@ -352,10 +348,8 @@ mod tests {
     use super::*;
     use crate::model::Timestamp;
     use crate::mutation::{self, Mutation};
-    use crate::quorum::op::{ClientId, Level};
-    use crate::time::Instant;
-    use crate::token::Token;
-    use crate::topology::replica_set::ReplicaSet;
+    use crate::quorum::op::Level;
+    use crate::quorum::op::tests::{op_meta, sent_targets};
     use crate::wire::message::Reason;
 
     const FULL: Status = Status::No(Reason::DiskFull);
@@ -365,38 +359,19 @@ mod tests {
     }
 
     fn archive(value: &[u8], number: u64) -> Archive {
-        let version = version(number);
-        let record = Mutation::new(b"k", Some(value), version);
-        Rc::new(mutation::encode(&record))
+        Rc::new(mutation::encode(&Mutation::new(b"k", Some(value), version(number))))
     }
 
-    /// A promise of a replica, with a value at version `number`.
+    /// Returns a promise whose record has the timestamp of its version as its value.
     fn reported(from: u16, number: u64) -> ReplicaRecord {
         let rank = Rank { version: version(number), has_value: true };
         let record = Some(archive(&[u8::try_from(number).unwrap()], number));
         ReplicaRecord { from: NodeId(from), rank, is_in_order: true, record, charge: None }
     }
 
-    fn sent_targets() -> Targets {
-        let three = [1, 2, 3].into_iter().map(NodeId).collect();
-        let mut targets = Targets::new(&ReplicaSet::stable(three, 1));
-        for node in 1..=3 {
-            targets.set(NodeId(node), Status::Sent);
-        }
-        targets
-    }
-
     /// Returns a round that has sent `Prepare` to three replicas.
     fn preparing() -> Round {
-        let common = Common {
-            token: Token::MIN,
-            key: Rc::from(&b"k"[..]),
-            client: ClientId::default(),
-            level: Level::Linearizable,
-            deadline: Instant::ZERO,
-            charge: None,
-        };
-        let mut round = Round::new(common, Quorum::of(2));
+        let mut round = Round::new(op_meta(Level::Linearizable), Quorum::of(2));
         round.prepare(sent_targets(), version(100));
         round
     }
@@ -436,10 +411,10 @@ mod tests {
         assert_eq!(describe(&round.on_promise(reported(1, 7))), "pending", "once");
         assert_eq!(describe(&round.on_promise(reported(9, 8))), "pending", "not a replica");
         assert_eq!(describe(&round.on_accepted(NodeId(2))), "pending", "nothing is proposed");
-        assert!(!round.needs_record(reported(2, 7).rank), "it is known");
+        assert!(!round.needs_record(reported(2, 7).rank), "equal rank");
         assert!(round.needs_record(reported(2, 8).rank));
         assert_eq!(describe(&round.on_promise(reported(3, 5))), "compute 7 of 7");
-        assert_eq!(describe(&round.on_promise(reported(2, 9))), "pending", "it is being made");
+        assert_eq!(describe(&round.on_promise(reported(2, 9))), "pending", "already computing");
         assert_eq!(describe(&round.on_failure(NodeId(2), FULL)), "pending");
     }
 
@@ -463,9 +438,9 @@ mod tests {
         assert_eq!(describe(&round.on_accepted(NodeId(1))), "pending");
         assert_eq!(describe(&round.on_accepted(NodeId(1))), "pending", "once");
         assert_eq!(describe(&round.on_accepted(NodeId(9))), "pending", "not a replica");
-        assert_eq!(describe(&round.on_promise(reported(2, 5))), "pending", "an answer of before");
+        assert_eq!(describe(&round.on_promise(reported(2, 5))), "pending", "a stale reply");
         assert_eq!(describe(&round.on_accepted(NodeId(3))), "done");
-        assert_eq!(describe(&round.on_accepted(NodeId(2))), "pending", "it has ended");
+        assert_eq!(describe(&round.on_accepted(NodeId(2))), "pending", "already complete");
     }
 
     #[test]
@@ -473,7 +448,7 @@ mod tests {
         let mut preempted = preparing();
         assert_eq!(describe(&preempted.on_failure(NodeId(1), Status::Preempted)), "pending");
         assert_eq!(describe(&preempted.on_failure(NodeId(2), Status::Preempted)), "preempted");
-        assert_eq!(describe(&preempted.on_failure(NodeId(3), FULL)), "pending", "until it is");
+        assert_eq!(describe(&preempted.on_failure(NodeId(3), FULL)), "pending", "backing off");
 
         let mut refused = preparing();
         assert_eq!(describe(&refused.on_failure(NodeId(1), Status::Lost)), "pending");
@@ -493,7 +468,7 @@ mod tests {
         let mut gone = preparing();
         gone.on_failure(NodeId(1), Status::Preempted);
         gone.on_failure(NodeId(2), Status::Lost);
-        assert_eq!(describe(&gone.on_failure(NodeId(3), FULL)), "pending", "it was decided before");
+        assert_eq!(describe(&gone.on_failure(NodeId(3), FULL)), "pending", "backing off");
     }
 
     /// An attempt is not abandoned while a replica may still accept it.
@@ -501,11 +476,7 @@ mod tests {
     fn round_waits_for_replicas_that_may_accept() {
         let mut round = accepting();
         assert_eq!(describe(&round.on_failure(NodeId(1), Status::Preempted)), "pending");
-        assert_eq!(
-            describe(&round.on_failure(NodeId(2), Status::Preempted)),
-            "pending",
-            "the third"
-        );
+        assert_eq!(describe(&round.on_failure(NodeId(2), Status::Preempted)), "pending");
         assert_eq!(describe(&round.on_failure(NodeId(3), Status::Preempted)), "preempted");
         assert!(!round.may_be_applied(), "no replica has accepted it");
         // No replica accepted, so the next attempt is computed from whichever record it finds.
@@ -522,13 +493,13 @@ mod tests {
             let contended = "failed: a concurrent write to the key intervened";
             for (found, then) in [(5, "adopt new"), (100, "adopt new"), (101, contended)] {
                 let mut round = accepting();
-                assert!(round.may_be_applied(), "all were asked");
+                assert!(round.may_be_applied(), "accept requests are outstanding");
                 round.on_failure(NodeId(1), Status::Preempted);
                 round.on_failure(NodeId(2), Status::Preempted);
                 assert_eq!(describe(&round.on_failure(NodeId(3), status)), "preempted");
                 assert!(round.may_be_applied(), "the third {status:?}");
                 round.prepare(sent_targets(), version(200));
-                assert!(round.may_be_applied(), "a try before has left something");
+                assert!(round.may_be_applied(), "an earlier attempt is uncertain");
                 round.on_promise(reported(1, 5));
                 assert_eq!(describe(&round.on_promise(reported(2, found))), then, "{status:?}");
             }
@@ -552,7 +523,6 @@ mod tests {
         assert_eq!(describe(&late.on_promise(reported(2, 5))), "adopt new");
     }
 
-    /// Each phase of each attempt has a distinct number.
     #[test]
     fn phases_and_tries_have_distinct_numbers() {
         let mut round = preparing();
@@ -565,6 +535,6 @@ mod tests {
         round.prepare(sent_targets(), version(200));
         numbers.push(round.attempt);
         assert_eq!((numbers, round.attempt_count), (vec![1, 2, 3], 2));
-        assert!(round.proposed.is_none(), "a new try has proposed nothing");
+        assert!(round.proposed.is_none(), "a new attempt has no proposal");
     }
 }

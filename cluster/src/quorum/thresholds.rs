@@ -32,7 +32,7 @@ pub(super) struct Rule {
 }
 
 impl Quorums {
-    /// Returns the write quorum for a set of `len` replicas, which is at least `copies_min`.
+    /// Returns the write quorum for a set of `len` replicas, which is at least `acks_min`.
     #[must_use]
     pub fn to_write(self, len: usize, copies_min: usize) -> usize {
         self.of(len).0.max(copies_min)
@@ -74,7 +74,7 @@ impl Quorums {
 }
 
 impl Quorum {
-    /// Returns a quorum of `present` replicas for a slot that is not migrating.
+    /// Returns a quorum of `current` replicas for a slot that is not migrating.
     pub(super) const fn of(present: usize) -> Self {
         Self { present, next: 0 }
     }
@@ -148,7 +148,6 @@ mod tests {
         assert_eq!(Quorum::to_write(Level::Quorum, &single, alone), Quorum::of(1));
     }
 
-    /// Read and write quorums intersect for every set size.
     #[test]
     fn read_and_write_quorums_always_intersect() {
         for (write, read) in (0..=6).flat_map(|write| (0..=6).map(move |read| (write, read))) {
@@ -160,19 +159,13 @@ mod tests {
             }
         }
         let configured = Quorums { write: Some(3), read: Some(1) };
-        assert_eq!(
-            (configured.to_write(3, 2), configured.to_read(3)),
-            (3, 1),
-            "configured quorums apply"
-        );
+        assert_eq!((configured.to_write(3, 2), configured.to_read(3)), (3, 1));
     }
 
     #[test]
     fn moving_slot_is_served_by_both_sets() {
         let moving = set(&[1, 2, 3], &[4, 2, 3]);
-        let is_served = |reachable_count: &[u16]| {
-            MAJORITIES.are_met(&moving, 2, |it| reachable_count.contains(&it.0))
-        };
+        let is_served = |up: &[u16]| MAJORITIES.are_met(&moving, 2, |it| up.contains(&it.0));
         assert!(is_served(&[2, 3]) && is_served(&[1, 2, 4]));
         assert!(!is_served(&[1, 2]) && !is_served(&[2, 4]) && !is_served(&[1, 4]));
     }

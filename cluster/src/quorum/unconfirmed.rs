@@ -33,8 +33,8 @@ pub(super) struct Unconfirmed {
 }
 
 impl Unconfirmed {
-    /// Registers an expected reply. If the peer has too many unconfirmed writes, returns one to
-    /// count as missed.
+    /// Registers an expected reply. If the peer has too many unconfirmed writes, evicts the oldest
+    /// and returns its sequence number, which the caller must record as missed.
     #[must_use]
     pub(super) fn expect(
         &mut self,
@@ -48,10 +48,8 @@ impl Unconfirmed {
             Some(last) if last.request >= request => position_of(pending, request),
             _ => Err(pending.len()),
         };
-        pending.insert(
-            position.expect_err("a write is settled once"),
-            Copy { request, sequence, deadline },
-        );
+        let index = position.expect_err("a write is registered once per peer");
+        pending.insert(index, Copy { request, sequence, deadline });
         if pending.len() <= COUNT_MAX {
             return None;
         }
@@ -83,12 +81,10 @@ impl Unconfirmed {
         })
     }
 
-    /// Returns the earliest deadline.
     pub(super) fn due_at(&self) -> Option<Instant> {
         self.peers.values().filter_map(VecDeque::front).map(|write| write.deadline).min()
     }
 
-    /// Returns the number of unconfirmed writes.
     #[cfg(test)]
     pub(super) fn count(&self) -> usize {
         self.peers.values().map(VecDeque::len).sum()
@@ -161,7 +157,7 @@ mod tests {
         assert_eq!(unconfirmed.count(), 3);
         assert_eq!(unconfirmed.due_at(), Some(at(5)));
         assert_eq!(unconfirmed.pop_expired(at(4)), None);
-        assert_eq!(unconfirmed.on_lost(NodeId(3)), Some(29), "whichever request that was");
+        assert_eq!(unconfirmed.on_lost(NodeId(3)), Some(29), "the lowest sequence number");
         assert_eq!(unconfirmed.due_at(), Some(at(7)));
         assert_eq!(unconfirmed.pop_expired(at(8)), Some((NodeId(2), 30)));
         assert_eq!(unconfirmed.pop_expired(at(99)), None);

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::model::NodeId;
 use crate::token::Token;
-use crate::topology::Topology;
 use crate::topology::placement::Placement;
+use crate::topology::{Member, Topology};
 
 /// One node's view of its cluster: the committed topology and the currently reachable members.
 #[derive(Clone, Debug)]
@@ -29,11 +29,12 @@ pub struct View {
 }
 
 impl View {
-    /// Creates a view in which every member is reachable.
+    /// Creates a view in which every member is reachable. Panics unless `placement` has the epoch
+    /// of `topology`.
     #[must_use]
     pub fn new(topology: Arc<Topology>, placement: Arc<Placement>, own: Option<NodeId>) -> Self {
         assert_eq!(topology.epoch(), placement.epoch());
-        let reachable = topology.members.iter().map(crate::topology::Member::node).collect();
+        let reachable = topology.members.iter().map(Member::node).collect();
         let suspected = BTreeSet::new();
         Self { topology, placement, own, reachable, suspected, serves: true, has_restarted: false }
     }
@@ -77,7 +78,7 @@ impl View {
         self.preferred_except(token, None)
     }
 
-    /// Like [`View::preferred`], but excludes the node `other`.
+    /// Like [`View::preferred`], but never returns `excluded`.
     #[must_use]
     pub fn preferred_except(&self, token: Token, other: Option<NodeId>) -> Option<NodeId> {
         let replicas = self.placement.replicas(token).iter().filter(|node| Some(**node) != other);

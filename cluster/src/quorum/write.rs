@@ -1,4 +1,4 @@
-//! Quorum write: completes when `needed` distinct replicas have stored the mutation.
+//! Quorum write: completes when W distinct replicas have stored the mutation.
 //!
 //! A write sends nothing itself. Each call returns its progress.
 //!
@@ -50,6 +50,7 @@ pub(super) struct QuorumWrite {
     pub(super) quorum: Quorum,
     draft: Draft,
     version: Version,
+    /// The attempt number in the request ID. It wraps around.
     pub(super) attempt: u8,
     /// Number of earlier attempts that were sent to the current replica set.
     earlier_count: u8,
@@ -58,6 +59,7 @@ pub(super) struct QuorumWrite {
     first_replies: Vec<(NodeId, Version)>,
     /// True while an earlier write by the same client to the same key is undecided.
     pub(super) is_blocked: bool,
+    /// True if the write replaced a live value on any replica that has replied.
     replaced: bool,
     /// True if an earlier attempt may have been stored on some replica.
     may_be_stored: bool,
@@ -129,9 +131,9 @@ impl QuorumWrite {
         if self.is_decided || self.is_blocked {
             return WriteProgress::Pending;
         }
-        if self.targets.shortfall(self.quorum, |it| it == Status::Yes).is_none() {
-            return self
-                .decide(Outcome::Acknowledged { replaced: self.replaced, version: self.version });
+        if self.targets.has_quorum(self.quorum, |it| it == Status::Yes) {
+            let outcome = Outcome::Acknowledged { replaced: self.replaced, version: self.version };
+            return self.decide(outcome);
         }
         let Some((reachable, needed)) =
             self.targets.shortfall(self.quorum, Status::may_acknowledge)
@@ -139,11 +141,7 @@ impl QuorumWrite {
             let is_contended = self.is_contended();
             return if is_contended { WriteProgress::Contended } else { WriteProgress::Pending };
         };
-        if self
-            .targets
-            .shortfall(self.quorum, |it| it.may_acknowledge() || it.is_conflict())
-            .is_none()
-        {
+        if self.targets.has_quorum(self.quorum, |it| it.may_acknowledge() || it.is_conflict()) {
             return WriteProgress::Preempted;
         }
         let is_stored_nowhere = !self.may_be_stored
@@ -160,7 +158,7 @@ impl QuorumWrite {
     /// Returns true if the replicas that have replied would form a quorum for a higher version.
     pub(super) fn is_contended(&self) -> bool {
         let has_replied = |it: Status| it == Status::Yes || it.is_conflict();
-        !self.is_blocked && self.targets.shortfall(self.quorum, has_replied).is_none()
+        !self.is_blocked && self.targets.has_quorum(self.quorum, has_replied)
     }
 
     /// Fails the write at its deadline.
@@ -180,7 +178,7 @@ impl QuorumWrite {
     }
 
     fn decide(&mut self, outcome: Outcome) -> WriteProgress {
-        assert!(!self.is_decided, "a write ends once");
+        assert!(!self.is_decided, "a write is decided once");
         self.is_decided = true;
         WriteProgress::Decided(outcome)
     }
@@ -224,6 +222,7 @@ impl QuorumWrite {
         self.may_be_stored |= self.targets.may_be_applied();
         self.version = version;
         self.attempt = self.attempt.wrapping_add(1);
+        // Capped at half the range, so that wrapped attempt numbers stay unambiguous.
         self.earlier_count = (self.earlier_count + 1).min(u8::MAX / 2);
         for at in 0..self.targets.nodes.len() {
             let (node, status) = &mut self.targets.nodes[at];
@@ -237,62 +236,46 @@ impl QuorumWrite {
 
 #[cfg(test)]
 mod tests {
-    use std::rc::Rc;
-
+    use super::WriteProgress::{Decided, Pending, Preempted};
     use super::*;
-    use crate::quorum::op::{ClientId, Level};
-    use crate::time::Instant;
-    use crate::token::Token;
+    use crate::model::Timestamp;
+    use crate::quorum::op::Level;
+    use crate::quorum::op::tests::{op_meta, sent_targets, stable_set};
     use crate::wire::message::Reason;
 
+    /// Returns a write that was sent to three replicas.
     fn write(needed: usize) -> QuorumWrite {
-        let common = Common {
-            token: Token::MIN,
-            key: Rc::from(&b"k"[..]),
-            client: ClientId::default(),
-            level: Level::Quorum,
-            deadline: Instant::ZERO,
-            charge: None,
-        };
-        let mut targets = Targets::new(&set([1, 2, 3], 1));
-        for node in 1..=3 {
-            targets.set(NodeId(node), Status::Sent);
-        }
         let draft = Draft::new(b"k", Some(b"v"), None);
-        QuorumWrite::new(common, targets, Quorum::of(needed), draft, Version::ZERO)
-    }
-
-    fn set(nodes: [u16; 3], since: u64) -> ReplicaSet {
-        ReplicaSet::stable(nodes.into_iter().map(NodeId).collect(), since)
+        let quorum = Quorum::of(needed);
+        QuorumWrite::new(op_meta(Level::Quorum), sent_targets(), quorum, draft, Version::ZERO)
     }
 
     fn acknowledged() -> WriteProgress {
-        WriteProgress::Decided(Outcome::Acknowledged { replaced: false, version: Version::ZERO })
+        Decided(Outcome::Acknowledged { replaced: false, version: Version::ZERO })
     }
 
     #[test]
     fn repeated_ack_counts_once() {
         let mut write = write(2);
-        assert_eq!(write.on_reply(NodeId(1), Status::Yes, false), WriteProgress::Pending);
-        assert_eq!(write.on_reply(NodeId(1), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_reply(NodeId(1), Status::Yes, false), Pending);
+        assert_eq!(write.on_reply(NodeId(1), Status::Yes, false), Pending);
         assert_eq!(write.on_reply(NodeId(3), Status::Yes, false), acknowledged());
-        assert_eq!(write.on_reply(NodeId(2), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_reply(NodeId(2), Status::Yes, false), Pending);
     }
 
-    /// An acknowledgement from a store that was later lost does not count.
     #[test]
     fn acknowledgement_of_a_lost_store_is_void() {
         let mut write = write(2);
-        assert_eq!(write.on_reply(NodeId(1), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_reply(NodeId(1), Status::Yes, false), Pending);
         write.discard_reply(NodeId(1));
-        assert_eq!(write.on_reply(NodeId(2), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_reply(NodeId(2), Status::Yes, false), Pending);
         assert_eq!(write.on_reply(NodeId(3), Status::Yes, false), acknowledged());
     }
 
     #[test]
     fn non_replica_ack_does_not_count() {
         let mut write = write(1);
-        assert_eq!(write.on_reply(NodeId(9), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(write.on_reply(NodeId(9), Status::Yes, false), Pending);
     }
 
     #[test]
@@ -303,27 +286,23 @@ mod tests {
         refused.targets.set(NodeId(2), full);
         refused.targets.set(NodeId(3), full);
         let progress = refused.on_reply(NodeId(1), full, false);
-        assert_eq!(progress, WriteProgress::Decided(Outcome::NotApplied(error)));
+        assert_eq!(progress, Decided(Outcome::NotApplied(error)));
 
         for (third, outcome) in
             [(full, Outcome::NotApplied(error)), (Status::Yes, Outcome::Unknown(error))]
         {
             let mut half = write(2);
-            assert_eq!(half.on_reply(NodeId(1), full, false), WriteProgress::Pending);
-            assert_eq!(
-                half.on_reply(NodeId(2), full, false),
-                WriteProgress::Pending,
-                "the third was asked"
-            );
-            assert_eq!(half.on_reply(NodeId(3), third, false), WriteProgress::Decided(outcome));
+            assert_eq!(half.on_reply(NodeId(1), full, false), Pending);
+            assert_eq!(half.on_reply(NodeId(2), full, false), Pending, "node 3 may store it");
+            assert_eq!(half.on_reply(NodeId(3), third, false), Decided(outcome));
         }
     }
 
     #[test]
     fn larger_promise_leads_to_another_try() {
         let mut write = write(2);
-        assert_eq!(write.on_reply(NodeId(1), Status::Preempted, false), WriteProgress::Pending);
-        assert_eq!(write.on_reply(NodeId(2), Status::Preempted, false), WriteProgress::Preempted);
+        assert_eq!(write.on_reply(NodeId(1), Status::Preempted, false), Pending);
+        assert_eq!(write.on_reply(NodeId(2), Status::Preempted, false), Preempted);
     }
 
     #[test]
@@ -333,7 +312,7 @@ mod tests {
             write.on_reply(NodeId(1), Status::Yes, first);
             let replaced = Outcome::Acknowledged { replaced: true, version: Version::ZERO };
             let progress = write.on_reply(NodeId(2), Status::Yes, !first);
-            assert_eq!(progress, WriteProgress::Decided(replaced));
+            assert_eq!(progress, Decided(replaced));
         }
     }
 
@@ -341,8 +320,8 @@ mod tests {
     #[test]
     fn pending_and_preempting_replicas_justify_retry() {
         let mut write = write(2);
-        assert_eq!(write.on_reply(NodeId(1), Status::Lost, false), WriteProgress::Pending);
-        assert_eq!(write.on_reply(NodeId(2), Status::Preempted, false), WriteProgress::Preempted);
+        assert_eq!(write.on_reply(NodeId(1), Status::Lost, false), Pending);
+        assert_eq!(write.on_reply(NodeId(2), Status::Preempted, false), Preempted);
     }
 
     /// A timeout reports how many replicas replied and whether the write may have been applied.
@@ -352,16 +331,16 @@ mod tests {
         silent.on_reply(NodeId(1), Status::Yes, false);
         silent.targets.set(NodeId(2), Status::Unsent);
         let unknown = Outcome::Unknown(Why::TimedOut { answered: 1, needed: 3 });
-        assert_eq!(silent.on_timeout(), WriteProgress::Decided(unknown));
-        assert_eq!(silent.on_timeout(), WriteProgress::Pending, "it ends once");
-        assert_eq!(silent.on_reply(NodeId(3), Status::Yes, false), WriteProgress::Pending);
+        assert_eq!(silent.on_timeout(), Decided(unknown));
+        assert_eq!(silent.on_timeout(), Pending, "already decided");
+        assert_eq!(silent.on_reply(NodeId(3), Status::Yes, false), Pending);
 
         let mut refused = write(2);
         for node in 1..=3 {
             refused.targets.set(NodeId(node), Status::RetryPending(Reason::Frozen));
         }
         let nothing = Outcome::NotApplied(Why::Refused(Reason::Frozen));
-        assert_eq!(refused.on_timeout(), WriteProgress::Decided(nothing));
+        assert_eq!(refused.on_timeout(), Decided(nothing));
     }
 
     /// Once an attempt may have been stored, every later failure has an unknown outcome.
@@ -372,14 +351,10 @@ mod tests {
             let mut write = write(2);
             write.on_reply(NodeId(3), third, false);
             write.on_reply(NodeId(1), Status::Preempted, false);
-            assert_eq!(
-                write.on_reply(NodeId(2), Status::Preempted, false),
-                WriteProgress::Preempted
-            );
+            assert_eq!(write.on_reply(NodeId(2), Status::Preempted, false), Preempted);
             // Later attempts that store nothing do not change the outcome.
             for number in 1..=2 {
-                write
-                    .retry(Version { timestamp: crate::model::Timestamp(number), node: NodeId(1) });
+                write.retry(Version { timestamp: Timestamp(number), node: NodeId(1) });
                 assert_eq!(write.attempt, u8::try_from(number).unwrap());
                 assert!(write.targets.nodes.iter().all(|it| it.1 == Status::Unsent));
             }
@@ -387,11 +362,10 @@ mod tests {
             let expected =
                 if is_unknown { Outcome::Unknown(error) } else { Outcome::NotApplied(error) };
             let progress = write.on_reply(NodeId(1), full, false);
-            assert_eq!(progress, WriteProgress::Decided(expected), "{third:?}");
+            assert_eq!(progress, Decided(expected), "{third:?}");
         }
     }
 
-    /// The outcome is unknown if a former replica may have stored the write.
     #[test]
     fn write_on_former_replica_makes_outcome_unknown() {
         let full = Status::No(Reason::DiskFull);
@@ -401,14 +375,14 @@ mod tests {
             write.targets.set(NodeId(1), full);
             write.targets.set(NodeId(2), full);
             write.targets.set(NodeId(3), left);
-            write.retarget(&set([1, 2, 4], 2));
+            write.retarget(&stable_set(&[1, 2, 4], 2));
             assert_eq!(write.targets.status(NodeId(3)), None);
-            write.retarget(&set([1, 2, 5], 3));
+            write.retarget(&stable_set(&[1, 2, 5], 3));
             write.targets.set(NodeId(1), full);
             let expected =
                 if is_unknown { Outcome::Unknown(error) } else { Outcome::NotApplied(error) };
             let progress = write.on_reply(NodeId(2), full, false);
-            assert_eq!(progress, WriteProgress::Decided(expected), "{left:?}");
+            assert_eq!(progress, Decided(expected), "{left:?}");
         }
     }
 }

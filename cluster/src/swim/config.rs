@@ -82,9 +82,6 @@ impl Config {
         }
     }
 
-    /// # Panics
-    ///
-    /// Panics if the settings are inconsistent.
     pub(super) fn assert_valid(&self) {
         assert!(self.probe_timeout > Duration::ZERO);
         assert!(
@@ -108,6 +105,7 @@ impl Config {
 
     /// Returns the minimum suspicion timeout for `live_count` members.
     pub(super) fn suspicion_min(&self, live_count: usize) -> Duration {
+        // log10(2) is 0.301.
         let log10_milli = (live_count.max(1).ilog2() * 301).max(1_000);
         self.probe_interval * self.suspicion_multiplier * log10_milli / 1_000
     }

@@ -4,7 +4,7 @@
 //! retrying the seeds, so nodes can start in any order. Afterwards it still periodically tries the
 //! seeds that are not live members, which reconnects partitions that have forgotten each other. At
 //! most [`SEEDS_PER_ATTEMPT`] are tried at a time, so with `s` such seeds each waits
-//! `s / SEEDS_AT_ONCE` times [`Config::seed_recheck_interval`] on average.
+//! `s / SEEDS_PER_ATTEMPT` times [`Config::seed_recheck_interval`] on average.
 //!
 //! Every packet carries a digest of the sender's live members: their count and the sum of their
 //! hashes. A small difference means that updates are still being disseminated. A large or
@@ -91,12 +91,17 @@ impl Swim {
         others == 0 || (others + 1) * 2 <= self.contact.member_count
     }
 
+    /// Returns a random time between 0.5 and 1.5 times `interval` from now.
+    fn jittered_deadline(&mut self, interval: Duration) -> Instant {
+        self.now + interval / 2 + fraction(interval, &mut self.rng)
+    }
+
     pub(super) fn run_contact(&mut self) {
         self.on_peer_presence();
         self.try_seeds();
         if self.contact.exchange_at <= self.now {
             let interval = self.config.exchange_wait(self.roster.live_count() + 1);
-            self.contact.exchange_at = self.now + interval / 2 + fraction(interval, &mut self.rng);
+            self.contact.exchange_at = self.jittered_deadline(interval);
             self.contact.exchanged_at = self.now;
             self.contact.differs_since = None;
             let partner = self.roster.sample(1, self.own.id, &mut self.rng);
@@ -106,12 +111,12 @@ impl Swim {
         }
         if self.contact.dead_probe_at <= self.now {
             let interval = self.config.dead_probe_interval(self.roster.live_count() + 1);
-            self.contact.dead_probe_at =
-                self.now + interval / 2 + fraction(interval, &mut self.rng);
+            self.contact.dead_probe_at = self.jittered_deadline(interval);
             let is_alone = self.roster.live_count() == 0;
             let dead = self.roster.next_dead();
             // An isolated node without seeds can still try the addresses of forgotten members.
-            let member = dead.or_else(|| is_alone.then(|| self.roster.forgotten(&mut self.rng))?);
+            let member =
+                dead.or_else(|| is_alone.then(|| self.roster.random_forgotten(&mut self.rng))?);
             if let Some(member) = member {
                 self.dead_probe(&member);
             }
@@ -146,9 +151,10 @@ impl Swim {
         if !is_alone && self.contact.was_alone {
             // The member that disseminated this node's address has just exchanged lists with it.
             let interval = self.config.exchange_wait(self.roster.live_count() + 1);
-            self.contact.exchange_at = self.now + interval / 2 + fraction(interval, &mut self.rng);
+            self.contact.exchange_at = self.jittered_deadline(interval);
         }
-        (self.contact.was_alone, self.contact.needed_contact) = (is_alone, needs_contact);
+        self.contact.was_alone = is_alone;
+        self.contact.needed_contact = needs_contact;
     }
 
     fn try_seeds(&mut self) {
@@ -161,7 +167,7 @@ impl Swim {
         } else {
             self.config.seed_recheck_interval
         };
-        self.contact.seed_at = self.now + wait / 2 + fraction(wait, &mut self.rng);
+        self.contact.seed_at = self.jittered_deadline(wait);
         let is_known = |seed: &SocketAddr| self.roster.live().any(|it| it.address == *seed);
         let unknown = self.contact.seeds.iter().copied().filter(|it| !is_known(it));
         let mut unknown: Vec<SocketAddr> = unknown.collect();

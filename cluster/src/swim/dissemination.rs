@@ -31,6 +31,10 @@ impl GossipQueue {
         self.claims.len()
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.claims.is_empty()
+    }
+
     /// Adds a claim, replacing any earlier one about the same member.
     pub(super) fn add(&mut self, claim: Claim) {
         let id = claim.member.id;
@@ -54,17 +58,11 @@ impl GossipQueue {
         self.order.clear();
     }
 
-    /// Passes updates to `take` until it returns false, and counts the accepted ones as sent.
-    pub(super) fn take(&mut self, sent_max: u32, mut take: impl FnMut(&Claim) -> bool) {
+    /// Passes updates to `send` until it returns false, and counts the accepted ones as sent.
+    pub(super) fn take(&mut self, sent_max: u32, mut send: impl FnMut(&Claim) -> bool) {
         assert!(sent_max > 0);
-        let mut selected = Vec::new();
-        for &(priority, id) in &self.order {
-            let (_, claim) = self.claims.get(&id).expect("a queued update has a claim");
-            if !take(claim) {
-                break;
-            }
-            selected.push((priority, id));
-        }
+        let selected: Vec<_> =
+            self.order.iter().copied().take_while(|(_, id)| send(&self.claims[id].1)).collect();
         for (priority, id) in selected {
             self.order.remove(&(priority, id));
             let sent_count = priority.0 + 1;

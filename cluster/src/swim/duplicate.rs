@@ -32,13 +32,7 @@ pub(super) struct Check {
     nonce: u64,
     ping_count: u32,
     is_acked: bool,
-    next_at: Instant,
-}
-
-impl Check {
-    pub(super) const fn timeout(&self) -> Option<Instant> {
-        Some(self.next_at)
-    }
+    pub(super) next_at: Instant,
 }
 
 impl Swim {

@@ -42,12 +42,7 @@ fn body(source: &mut Source<'_>) -> Body {
 /// Generates a packet that a member, or an attacker with its key, could send.
 pub(crate) fn packet_of(source: &mut Source<'_>) -> Vec<u8> {
     let mut sender = member(source);
-    if !sender.state.is_live() || sender.state == State::Suspect {
-        sender.state = State::Alive;
-    }
-    if source.is_rare(8) {
-        sender.state = State::Left;
-    }
+    sender.state = if source.is_rare(8) { State::Left } else { State::Alive };
     let epoch = if source.is_rare(4) { source.number() } else { 0 };
     let cluster = if source.is_rare(16) { source.number() } else { CLUSTER };
     let live_digest = LiveDigest { count: source.byte().into(), sum: source.number() };
@@ -95,7 +90,7 @@ fn run_arbitrary_inputs(source: &mut Source<'_>) {
         let mut count = 0;
         while let Some(output) = swim.poll_output() {
             count += 1;
-            assert!(count <= 1_000, "one event leads to so much");
+            assert!(count <= 1_000, "one event caused too many outputs");
             match output {
                 SwimOutput::Datagram { bytes, .. } => {
                     assert!(bytes.len() <= DATAGRAM_BYTES_MAX);
@@ -122,7 +117,7 @@ fn fuzz_arbitrary_bytes_are_a_packet_or_none() {
         if let Some(packet) = packet::parse(&bytes) {
             let mut writer = Writer::new(&packet.header, packet.body, usize::MAX);
             assert!(packet.claims.iter().all(|claim| writer.push(claim)));
-            assert_eq!(writer.finish(), bytes, "it has one form");
+            assert_eq!(writer.finish(), bytes, "the encoding is canonical");
         }
     });
 }

@@ -10,17 +10,18 @@ use std::net::SocketAddr;
 
 use crate::model::MemberId;
 
-/// The state of a member as seen by this node, ordered from best to worst.
+/// The state of a member as seen by this node, ordered from best to worst. The discriminants are
+/// part of the packet format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum State {
     /// The member responds to probes.
-    Alive,
+    Alive = 0,
     /// The member failed a probe and has not refuted the suspicion yet.
-    Suspect,
+    Suspect = 1,
     /// The suspicion timed out. The SWIM paper calls this confirmed faulty.
-    Dead,
+    Dead = 2,
     /// The member announced that it is leaving.
-    Left,
+    Left = 3,
 }
 
 impl State {
@@ -42,7 +43,8 @@ pub struct Member {
     pub state: State,
     /// Incarnation number, which the member itself raises to refute a claim.
     pub incarnation: u32,
-    /// Identifies the process: its wall-clock start time in milliseconds.
+    /// Identifies the process, like Cassandra's generation: its wall-clock start time in
+    /// milliseconds, raised if necessary to supersede an earlier process.
     pub run: u64,
 }
 
@@ -63,7 +65,6 @@ pub(super) struct Rank {
 }
 
 impl Rank {
-    /// Returns the member state that has this rank.
     pub(super) const fn of(self, id: MemberId) -> Member {
         let (run, address) = self.process;
         Member { id, address, state: self.state, incarnation: self.incarnation, run }
@@ -89,7 +90,6 @@ impl Claim {
 mod tests {
     use super::*;
 
-    /// Run takes precedence over incarnation, and incarnation over state.
     #[test]
     fn run_beats_incarnation_which_beats_state() {
         let address = "10.0.0.1:7000".parse().unwrap();

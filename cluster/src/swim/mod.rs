@@ -103,8 +103,10 @@ pub struct Swim {
     /// Time at which a frame last arrived on each live member's link.
     links_heard: BTreeMap<MemberId, Instant>,
     gossip_at: Option<Instant>,
+    /// See [`Self::local_health`].
     health: u32,
     epoch: u64,
+    /// The highest epoch reported in a [`SwimOutput::Epoch`].
     epoch_heard: u64,
     outputs: VecDeque<SwimOutput>,
     stats: Stats,
@@ -122,6 +124,7 @@ impl Swim {
         config.assert_valid();
         assert!(own.address.port() != 0);
         assert!(!own.address.ip().is_unspecified());
+        // Drops the IPv6 flow label and scope, which packets do not carry.
         let address = SocketAddr::new(own.address.ip(), own.address.port());
         let own = Own { address, ..own };
         let local_member =
@@ -181,7 +184,8 @@ impl Swim {
             Input::Join(_) => {}
             Input::Leave => self.leave(),
             Input::Topology { epoch, member_count } => {
-                (self.epoch, self.contact.member_count) = (epoch, member_count);
+                self.epoch = epoch;
+                self.contact.member_count = member_count;
             }
             Input::DuplicateIdentity(address) => self.suspect_duplicate(address),
         }
@@ -209,7 +213,7 @@ impl Swim {
             self.contact.timeout(has_live_peer, self.roster.dead_count() > 0),
             self.suspicions.values().map(|it| it.deadline(&self.config)).min(),
             self.roster.forget_at(),
-            self.duplicate.as_ref().and_then(duplicate::Check::timeout),
+            self.duplicate.as_ref().map(|it| it.next_at),
         ];
         times.into_iter().flatten().min()
     }
@@ -290,7 +294,7 @@ impl Swim {
         }
         self.stats.pause_count += 1;
         self.raise_health_multiplier(1);
-        self.probes.reset_probes(now);
+        self.probes = probe::Probes::new(now);
         self.duplicate = None;
         for suspicion in self.suspicions.values_mut() {
             suspicion.postpone(delay);
@@ -302,10 +306,6 @@ impl Swim {
         if self.config.is_lifeguard {
             self.health = (self.health + by).min(HEALTH_MAX);
         }
-    }
-
-    fn lower_health_multiplier(&mut self) {
-        self.health = self.health.saturating_sub(1);
     }
 
     fn leave(&mut self) {
@@ -323,10 +323,10 @@ impl Swim {
 
     /// Gossips queued updates to a few members, and notifies each member that this node suspects.
     fn gossip(&mut self) {
-        if self.dissemination.len() > 0 {
+        if !self.dissemination.is_empty() {
             for member in self.roster.sample(self.config.gossip_fanout, self.own.id, &mut self.rng)
             {
-                if self.dissemination.len() > 0 {
+                if !self.dissemination.is_empty() {
                     self.send_to(&member, Body::Gossip);
                 }
             }
@@ -343,12 +343,9 @@ impl Swim {
 
     fn schedule_gossip(&mut self) {
         let is_needed =
-            self.dissemination.len() > 0 || self.suspicions.values().any(|it| it.is_own);
-        match (is_needed, self.gossip_at) {
-            (true, None) => self.gossip_at = Some(self.now + self.config.gossip_interval),
-            (false, Some(_)) => self.gossip_at = None,
-            _ => {}
-        }
+            !self.dissemination.is_empty() || self.suspicions.values().any(|it| it.is_own);
+        let next = self.now + self.config.gossip_interval;
+        self.gossip_at = is_needed.then(|| self.gossip_at.unwrap_or(next));
     }
 
     fn header(&self) -> Header {
@@ -368,12 +365,8 @@ impl Swim {
             State::Suspect => self.config.is_lifeguard,
             State::Dead => true,
         };
-        let claim = self.claim_of(*member);
-        self.send(
-            member.address,
-            body,
-            if includes_claim { std::slice::from_ref(&claim) } else { &[] },
-        );
+        let claim = includes_claim.then(|| self.claim_of(*member));
+        self.send(member.address, body, claim.as_slice());
     }
 
     /// Sends a datagram with `claims`, and piggybacks as many queued updates as fit.

@@ -108,19 +108,17 @@ impl Writer {
         let mut bytes = Vec::with_capacity(128);
         let sender = &header.sender;
         bytes.extend([VERSION, body.kind()]);
-        for number in [header.cluster, sender.id.0, sender.run, header.started] {
-            bytes.extend(number.to_le_bytes());
-        }
+        put_u64s(&mut bytes, &[header.cluster, sender.id.0, sender.run, header.started]);
         bytes.extend(sender.incarnation.to_le_bytes());
         bytes.extend(header.epoch.to_le_bytes());
         bytes.extend(header.live_digest.count.to_le_bytes());
         bytes.extend(header.live_digest.sum.to_le_bytes());
-        bytes.push(state_byte(sender.state));
+        bytes.push(sender.state as u8);
         put_address(&mut bytes, sender.address);
         match body {
-            Body::Ping { target, nonce } => bytes.extend(pair(target.0, nonce)),
+            Body::Ping { target, nonce } => put_u64s(&mut bytes, &[target.0, nonce]),
             Body::PingReq { target, nonce, address } => {
-                bytes.extend(pair(target.0, nonce));
+                put_u64s(&mut bytes, &[target.0, nonce]);
                 put_address(&mut bytes, address);
             }
             Body::Ack { nonce } | Body::RelayedAck { nonce } | Body::Nack { nonce } => {
@@ -138,8 +136,8 @@ impl Writer {
     pub(super) fn push(&mut self, claim: &Claim) -> bool {
         let len_before = self.bytes.len();
         let member = &claim.member;
-        self.bytes.push(state_byte(member.state));
-        self.bytes.extend(pair(member.id.0, member.run));
+        self.bytes.push(member.state as u8);
+        put_u64s(&mut self.bytes, &[member.id.0, member.run]);
         self.bytes.extend(member.incarnation.to_le_bytes());
         put_address(&mut self.bytes, member.address);
         if member.state == State::Suspect {
@@ -162,20 +160,8 @@ impl Writer {
     }
 }
 
-fn pair(first: u64, second: u64) -> [u8; 16] {
-    let mut bytes = [0; 16];
-    bytes[..8].copy_from_slice(&first.to_le_bytes());
-    bytes[8..].copy_from_slice(&second.to_le_bytes());
-    bytes
-}
-
-const fn state_byte(state: State) -> u8 {
-    match state {
-        State::Alive => 0,
-        State::Suspect => 1,
-        State::Dead => 2,
-        State::Left => 3,
-    }
+fn put_u64s(bytes: &mut Vec<u8>, numbers: &[u64]) {
+    bytes.extend(numbers.iter().flat_map(|it| it.to_le_bytes()));
 }
 
 fn put_address(bytes: &mut Vec<u8>, address: SocketAddr) {
@@ -220,13 +206,11 @@ struct Reader<'a> {
 
 impl Reader<'_> {
     fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (first, rest) = self.rest.split_first_chunk::<N>()?;
-        self.rest = rest;
-        Some(*first)
+        crate::wire::take(&mut self.rest)
     }
 
     fn u8(&mut self) -> Option<u8> {
-        self.take::<1>().map(|[it]| it)
+        self.take().map(u8::from_le_bytes)
     }
 
     fn u32(&mut self) -> Option<u32> {
@@ -364,7 +348,6 @@ mod tests {
         }
     }
 
-    /// A claim that does not fit leaves the packet unchanged.
     #[test]
     fn oversized_claim_leaves_the_packet_unchanged() {
         let sender = member(1, State::Alive, false);

@@ -66,11 +66,6 @@ impl Probes {
         let relay_at = self.relays.values().map(|it| it.expires_at).min();
         [next_at, indirect_at, relay_at].into_iter().flatten().min()
     }
-
-    /// Discards all probes in flight.
-    pub(super) fn reset_probes(&mut self, now: Instant) {
-        *self = Self::new(now);
-    }
 }
 
 impl Swim {
@@ -180,11 +175,9 @@ impl Swim {
 
     fn on_probe_acked(&mut self) {
         let pending = self.probes.pending.as_mut().expect("a probe is in flight");
-        let is_first = !pending.is_acked;
-        pending.is_acked = true;
         pending.indirect_at = None;
-        if is_first {
-            self.lower_health_multiplier();
+        if !std::mem::replace(&mut pending.is_acked, true) {
+            self.health = self.health.saturating_sub(1);
         }
     }
 
@@ -209,8 +202,8 @@ impl Swim {
     }
 
     fn expire_relays(&mut self) {
-        let expired = |it: &Relay| it.expires_at <= self.now;
-        let nonces = self.probes.relays.iter().filter(|(_, it)| expired(it)).map(|(id, _)| *id);
+        let expired = self.probes.relays.iter().filter(|(_, relay)| relay.expires_at <= self.now);
+        let nonces = expired.map(|(nonce, _)| *nonce);
         for nonce in nonces.collect::<Vec<_>>() {
             let relay = self.probes.relays.remove(&nonce).expect("the relay is open");
             if self.config.is_lifeguard {

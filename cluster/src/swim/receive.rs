@@ -19,8 +19,8 @@ enum Origin {
     Itself,
     /// Piggybacked on a probe or gossip packet.
     Gossip,
-    /// In a list from a member whose whole view may be stale. If `is_disseminated` is set, this node
-    /// disseminates the new claims.
+    /// In a list from a member whose whole view may be stale. If `is_disseminated` is set, this
+    /// node disseminates the new claims.
     List { is_disseminated: bool },
 }
 
@@ -220,9 +220,8 @@ impl Swim {
             self.set(&claim, Origin::Gossip);
         }
         let suspicion = self.suspicions.get_mut(&id).expect("the member is suspected");
-        let should_notify = self.config.is_lifeguard && !suspicion.is_own;
-        suspicion.is_own |= should_notify;
-        if should_notify {
+        if self.config.is_lifeguard && !suspicion.is_own {
+            suspicion.is_own = true;
             self.send_claim_to(id);
         }
         self.send_suspicion_by_link(id);
@@ -261,7 +260,8 @@ impl Swim {
 
     pub(super) fn expire_suspicions(&mut self) {
         let is_expired = |it: &Suspicion| it.deadline(&self.config) <= self.now;
-        let expired = self.suspicions.iter().filter(|(_, it)| is_expired(it)).map(|(id, _)| *id);
+        let expired =
+            self.suspicions.iter().filter_map(|(id, state)| is_expired(state).then_some(*id));
         for id in expired.collect::<Vec<_>>() {
             let suspicion = self.suspicions.get_mut(&id).expect("the member is suspected");
             if !suspicion.is_contacted {

@@ -48,6 +48,7 @@ pub(super) struct Roster {
     members: BTreeMap<MemberId, Member>,
     round: Vec<MemberId>,
     live_digest: LiveDigest,
+    /// Index in `round` of the next member to probe.
     round_next: usize,
     forget_queue: BTreeSet<(Instant, MemberId)>,
     forget_at: BTreeMap<MemberId, Instant>,
@@ -171,7 +172,7 @@ impl Roster {
         }
         let id = self.round[self.round_next];
         self.round_next += 1;
-        Some(*self.members.get(&id).expect("the round holds members"))
+        Some(self.members[&id])
     }
 
     /// Returns up to `count` random live members, excluding `except`.
@@ -185,7 +186,7 @@ impl Roster {
         let start = rng.usize(..len.max(1));
         let in_order = (0..len).map(|it| self.round[(start + it) % len]);
         let chosen = in_order.filter(|it| *it != except).take(count);
-        chosen.map(|it| *self.members.get(&it).expect("the round holds members")).collect()
+        chosen.map(|id| self.members[&id]).collect()
     }
 
     /// Returns the next dead member to probe. Members that left are not probed.
@@ -193,14 +194,14 @@ impl Roster {
         use std::ops::Bound::{Excluded, Included, Unbounded};
         let after = self.members.range((Excluded(self.last_dead_probed), Unbounded));
         let before = self.members.range((Unbounded, Included(self.last_dead_probed)));
-        let mut dead = after.chain(before).filter(|(_, it)| it.state == State::Dead);
+        let mut dead = after.chain(before).filter(|(_, member)| member.state == State::Dead);
         let (id, member) = dead.next()?;
         self.last_dead_probed = *id;
         Some(*member)
     }
 
     /// Returns a random forgotten member that did not leave.
-    pub(super) fn forgotten(&self, rng: &mut fastrand::Rng) -> Option<Member> {
+    pub(super) fn random_forgotten(&self, rng: &mut fastrand::Rng) -> Option<Member> {
         let dead = self.forgotten.iter().filter(|(_, rank)| rank.state == State::Dead);
         let skipped = rng.usize(..dead.clone().count().max(1));
         let (id, rank) = dead.clone().nth(skipped)?;

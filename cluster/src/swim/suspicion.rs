@@ -16,6 +16,7 @@ use crate::time::Instant;
 pub(super) struct Suspicion {
     started_at: Instant,
     min: Duration,
+    /// Number of confirmations that reduce the timeout to its minimum.
     expected: usize,
     by: BTreeSet<MemberId>,
     /// True if this node's own probe failed. It then keeps notifying the suspected member.
@@ -25,22 +26,26 @@ pub(super) struct Suspicion {
 }
 
 impl Suspicion {
-    pub(super) fn new(config: &Config, now: Instant, live_count: usize, by: MemberId) -> Self {
+    pub(super) fn new(config: &Config, now: Instant, live_count: usize, accuser: MemberId) -> Self {
         let expected = config.confirmations_expected(live_count);
         let min = config.suspicion_min(live_count);
         assert!(min > Duration::ZERO);
-        let by = BTreeSet::from([by]);
-        Self { started_at: now, min, expected, by, is_own: false, is_contacted: false }
+        Self {
+            started_at: now,
+            min,
+            expected,
+            by: [accuser].into(),
+            is_own: false,
+            is_contacted: false,
+        }
     }
 
-    /// Records a confirmation from `by`. Returns true if it counts, in which case the claim should
-    /// be disseminated.
+    /// Returns true if the confirmation counts, in which case the claim should be disseminated.
     pub(super) fn confirm(&mut self, by: MemberId) -> bool {
         assert!(!self.by.is_empty(), "a suspicion has an originator");
         self.by.len() <= self.expected && self.by.insert(by)
     }
 
-    /// Returns one of the members that hold the suspicion.
     pub(super) fn any_confirmer(&self) -> MemberId {
         *self.by.first().expect("a suspicion has an originator")
     }

@@ -111,7 +111,6 @@ mod tests {
 
     use super::*;
 
-    /// Bitwise reference implementation.
     fn bit_by_bit(bytes: &[u8]) -> u16 {
         let mut crc = 0_u16;
         for byte in bytes {

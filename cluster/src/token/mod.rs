@@ -143,7 +143,7 @@ impl Token {
 #[derive(Clone, PartialEq, Eq)]
 pub struct TokenKey(Arc<Expanded>);
 
-// The secret and the hash parameters derived from it.
+/// The secret and the hash parameters derived from it.
 #[derive(PartialEq, Eq)]
 struct Expanded {
     secret: [u8; TokenKey::BYTES],
@@ -244,7 +244,6 @@ mod tests {
         }
     }
 
-    /// Keys with the same tag have distinct tokens, and a different secret yields different tokens.
     #[test]
     fn tokens_differ_within_tags_and_between_secrets() {
         let (one, other) = (TokenKey::new([1; 16]), TokenKey::new([2; 16]));

@@ -175,7 +175,7 @@ mod tests {
 
         #[test]
         fn keys_of_one_slot_have_one_owner(slot in 0..SLOT_COUNT, count in COUNTS) {
-            let slot = Slot::new(slot).expect("it is one");
+            let slot = Slot::new(slot).unwrap();
             prop_assert_eq!(
                 ShardRange::owner(slot.first(), count), ShardRange::owner(slot.last(), count)
             );

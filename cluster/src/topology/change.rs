@@ -7,17 +7,18 @@ use std::net::SocketAddr;
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::endpoint::Endpoint;
 use super::slots::{self, FILLED_COUNT_MAX, Filled};
 use super::{
-    CLEARED_TIMESTAMP_MAX, EPOCH_MAX, MEMBER_COUNT_MAX, Member, NAME_BYTES_MAX, REVOKED_COUNT_MAX,
-    Topology,
+    CLEARED_TIMESTAMP_MAX, EPOCH_MAX, MEMBER_COUNT_MAX, Member, REVOKED_COUNT_MAX, Topology,
+    insert_sorted,
 };
 use crate::model::{MemberId, NodeId, Timestamp, Version};
 
+/// Maximum replication factor. The message of [`Refusal::TooManyReplicas`] repeats it.
+const REPLICATION_FACTOR_MAX: u8 = 16;
+
 /// A change to the topology.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedChange, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum Change {
     /// A no-op that only increments the epoch.
     Nothing,
@@ -28,8 +29,8 @@ pub enum Change {
     /// A node joins in place of the member with this identity, which is removed.
     Replace(Member, u64),
     /// Decommissions the member with this identity: it leaves once its data has been transferred.
-    /// The flag allows the member count to drop below the replication factor.
-    Leave(u64, bool),
+    /// `is_forced` allows the member count to drop below the replication factor.
+    Leave { id: u64, is_forced: bool },
     /// The member with this identity is permanently gone. Its data is re-replicated from the other
     /// replicas.
     Remove(u64),
@@ -43,21 +44,20 @@ pub enum Change {
     Replicas(u8, u8),
     /// The members with these identities have backfilled slots.
     Fill(Vec<(u64, Filled)>),
-    /// The member with this identity has completed its comparisons in this round of garbage
-    /// [`collection`](super::collection). All writes up to this timestamp had arrived before the
-    /// round.
-    Settled(u64, u64, u64),
+    /// The member with this identity has completed anti-entropy in this round of
+    /// [garbage collection](super::collection). All writes up to `floor` had arrived before
+    /// the round.
+    Settled { id: u64, round: u64, floor: u64 },
     /// Flushes all records up to the version with this timestamp and node.
     Clear(u64, u16),
     /// The member with this identity has completed the recovery of this store.
-    Recovered(u64, u64),
+    Recovered { id: u64, store: u64 },
     /// Permanently bans this public key, and removes its owner if that is a member.
     Revoke([u8; 32]),
 }
 
 /// The reason why a change is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedRefusal, attr(allow(missing_docs, reason = "documented on the source type")))]
 #[non_exhaustive]
 pub enum Refusal {
     /// The joining node holds keys that the cluster does not have.
@@ -150,7 +150,7 @@ impl Change {
     /// Returns true if a correct node could have proposed this change.
     pub(super) fn is_valid(&self) -> bool {
         match self {
-            Self::Join(member) | Self::Replace(member, _) => is_valid(member),
+            Self::Join(member) | Self::Replace(member, _) => member.is_valid(),
             Self::Fill(filled) => filled.len() <= FILLED_COUNT_MAX,
             _ => true,
         }
@@ -164,7 +164,6 @@ impl Change {
         }
     }
 
-    /// Returns true if the change flushes all records.
     pub(super) const fn is_flush(&self) -> bool {
         matches!(self, Self::Clear(..))
     }
@@ -182,7 +181,7 @@ impl Topology {
         if next.epoch > EPOCH_MAX {
             return Err(Refusal::Full);
         }
-        let (mut renewed, mut is_flush_applied) = (Vec::new(), false);
+        let mut renewed = Vec::new();
         match change {
             Change::Nothing => return Ok(Some(next)),
             Change::Clear(timestamp, _) if *timestamp > CLEARED_TIMESTAMP_MAX => {
@@ -196,17 +195,19 @@ impl Topology {
                 (next.cleared_timestamp, next.cleared_node) = (*timestamp, *node);
                 // After a flush, no member can be missing records.
                 next.recovering.clear();
-                is_flush_applied = true;
             }
-            Change::Recovered(id, store) => {
+            Change::Recovered { id, store } => {
                 let member = self.members.iter().find(|it| it.id == *id && it.store == *store);
                 let node = member.map(|member| member.node);
                 next.recovering.retain(|recovering| Some(*recovering) != node);
             }
-            Change::Settled(id, round, floor) => next.settle(MemberId(*id), *round, *floor),
+            Change::Settled { id, round, floor } => next.settle(MemberId(*id), *round, *floor),
             Change::Join(joiner) => renewed.extend(next.admit(joiner, None)?),
             Change::Replace(joiner, old) => renewed.extend(next.admit(joiner, Some(*old))?),
-            Change::Leave(id, _) | Change::Remove(id) | Change::Evict(id) | Change::Stay(id) => {
+            Change::Leave { id, .. }
+            | Change::Remove(id)
+            | Change::Evict(id)
+            | Change::Stay(id) => {
                 let node = self.member(MemberId(*id)).ok_or(Refusal::Unknown)?.node;
                 next.apply_departure(node, change)?;
             }
@@ -220,18 +221,19 @@ impl Topology {
             }
         }
         next.drop_stale_layout();
-        if !matches!(change, Change::Fill(..) | Change::Recovered(..) | Change::Settled(..)) {
-            slots::plan(&mut next, &renewed, is_flush_applied);
+        if !matches!(change, Change::Fill(..) | Change::Recovered { .. } | Change::Settled { .. }) {
+            slots::plan(&mut next, &renewed, change.is_flush());
         }
         next.remove_departed();
         let version_min = next.members.iter().map(|member| member.version).min();
-        next.version = version_min.expect("a member stays");
+        next.version = version_min.expect("at least one member remains");
         next.drop_stale_layout();
         assert!(next.members.is_sorted_by_key(|member| member.node));
+        // The change has no effect if only the epoch differs.
         let epoch = std::mem::replace(&mut next.epoch, self.epoch);
         let is_same = next == *self;
         next.epoch = epoch;
-        if !matches!(change, Change::Settled(..)) {
+        if !matches!(change, Change::Settled { .. }) {
             next.collection.start_next_round();
         }
         Ok((!is_same).then_some(next))
@@ -239,21 +241,15 @@ impl Topology {
 
     /// Applies a change that starts or cancels a member's departure.
     fn apply_departure(&mut self, node: u16, change: &Change) -> Result<(), Refusal> {
-        let was_leaving = self.leaving.contains(&node);
         match change {
-            Change::Leave(_, is_forced) => {
-                self.mark_leaving(node);
+            Change::Leave { is_forced, .. } => {
+                let is_new = insert_sorted(&mut self.leaving, node);
                 let min_count = if *is_forced { 1 } else { usize::from(self.replica_count) };
-                if !was_leaving && self.members.len() - self.leaving.len() < min_count {
+                if is_new && self.members.len() - self.leaving.len() < min_count {
                     return Err(Refusal::TooFewLeft);
                 }
             }
-            Change::Remove(_) => {
-                self.mark_gone(node);
-                if self.leaving.len() == self.members.len() {
-                    return Err(Refusal::TooFewLeft);
-                }
-            }
+            Change::Remove(_) => self.force_remove(node)?,
             Change::Evict(_) => {
                 if self.leaving.iter().any(|leaving| *leaving != node) {
                     return Err(Refusal::Busy);
@@ -280,11 +276,16 @@ impl Topology {
         self.revoked.insert(place, key);
         let member = self.members.iter().find(|member| member.key == key);
         let Some(node) = member.map(|member| member.node) else { return Ok(()) };
+        self.force_remove(node)
+    }
+
+    /// Marks a member as permanently gone. Fails if no member would remain.
+    fn force_remove(&mut self, node: u16) -> Result<(), Refusal> {
         self.mark_gone(node);
         if self.leaving.len() == self.members.len() { Err(Refusal::TooFewLeft) } else { Ok(()) }
     }
 
-    /// Records that a member has completed its comparisons in a garbage collection round.
+    /// Ignores reports for other rounds and from recovering members.
     fn settle(&mut self, id: MemberId, round: u64, floor: u64) {
         let node = self.member(id).map(|member| member.node);
         if let Some(node) = node.filter(|node| !self.recovering.contains(node))
@@ -294,9 +295,9 @@ impl Topology {
         }
     }
 
-    /// Sets the replication factor and the write minimum. A `min_count` of 0 keeps the current minimum.
+    /// Sets the replication factor and the write minimum, for which 0 keeps the current value.
     fn set_replica_count(&mut self, count: u8, min_count: u8) -> Result<(), Refusal> {
-        if !(1..=16).contains(&count) || min_count > count {
+        if !(1..=REPLICATION_FACTOR_MAX).contains(&count) || min_count > count {
             return Err(Refusal::TooManyReplicas);
         }
         // New replicas take time to backfill, so keep the old minimum to avoid rejecting writes
@@ -310,7 +311,7 @@ impl Topology {
     /// Adds a joining node, optionally in place of a departing member, or updates an existing
     /// member. Returns the member's number if it has a new store.
     fn admit(&mut self, joiner: &Member, replaced: Option<u64>) -> Result<Option<u16>, Refusal> {
-        if !is_valid(joiner) {
+        if !joiner.is_valid() {
             return Err(Refusal::Invalid);
         }
         if self.revoked.contains(&joiner.key) {
@@ -337,9 +338,9 @@ impl Topology {
         if !joiner.name.is_empty() && others().any(|it| it.name == joiner.name) {
             return Err(Refusal::NameTaken);
         }
-        for it in self.members.iter_mut().filter(|it| it.id != joiner.id) {
-            if it.address == joiner.address {
-                it.address = nowhere(it.node);
+        for member in &mut self.members {
+            if member.id != joiner.id && member.address == joiner.address {
+                member.address = nowhere(member.node);
             }
         }
         if let Some(existing) = self.members.iter_mut().find(|it| it.id == joiner.id) {
@@ -358,30 +359,16 @@ impl Topology {
         if self.members.len() >= MEMBER_COUNT_MAX {
             return Err(Refusal::Full);
         }
-        let mut member = Member { node: self.next_node, place: joiner.id, ..joiner.clone() };
-        self.next_node = self.next_node.checked_add(1).ok_or(Refusal::Full)?;
-        if let Some(old) = replaced {
-            member.place = old.place;
-        }
-        self.members.push(member);
+        let node = self.next_node;
+        self.next_node = node.checked_add(1).ok_or(Refusal::Full)?;
+        let seed = replaced.map_or(joiner.id, |old| old.place);
+        self.members.push(Member { node, place: seed, ..joiner.clone() });
         Ok(None)
     }
 
-    /// Marks a member as leaving.
-    fn mark_leaving(&mut self, node: u16) {
-        if !self.leaving.contains(&node) {
-            self.leaving.push(node);
-            self.leaving.sort_unstable();
-        }
-    }
-
-    /// Marks a member as leaving and permanently gone.
     fn mark_gone(&mut self, node: u16) {
-        self.mark_leaving(node);
-        if !self.gone.contains(&node) {
-            self.gone.push(node);
-            self.gone.sort_unstable();
-        }
+        insert_sorted(&mut self.leaving, node);
+        insert_sorted(&mut self.gone, node);
     }
 
     /// Removes the leaving members that no longer hold replicas.
@@ -408,53 +395,32 @@ pub(crate) fn nowhere(node: u16) -> SocketAddr {
 /// Returns true for the placeholder address of a member whose address another member has taken.
 #[must_use]
 pub fn is_nowhere(address: SocketAddr) -> bool {
-    matches!(address, SocketAddr::V6(it) if it.ip().segments()[..7] == [0x100, 0, 0, 0, 0, 0, 0])
-}
-
-/// Returns true if the address is one that other nodes can connect to.
-fn is_reachable(address: SocketAddr) -> bool {
-    !address.ip().to_canonical().is_unspecified() && address.port() != 0
-}
-
-/// Returns true if the member's description is within all limits.
-pub(super) fn is_valid(member: &Member) -> bool {
-    member.weight > 0
-        && member.weight <= 4_096
-        && member.shard_count > 0
-        && member.name.len() <= NAME_BYTES_MAX
-        && member.zone.len() <= NAME_BYTES_MAX
-        && member.clients.as_ref().is_none_or(Endpoint::is_valid)
-        && is_reachable(member.address)
+    matches!(address, SocketAddr::V6(v6) if v6.ip().segments()[..7] == [0x100, 0, 0, 0, 0, 0, 0])
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::tests::{member, settled, topology};
     use super::*;
+    use crate::topology::NAME_BYTES_MAX;
     use crate::wire::{VERSION, VERSION_MIN};
-
-    fn after(before: &Topology, change: &Change) -> Topology {
-        before.after(change).unwrap().unwrap()
-    }
 
     /// The owner of a revoked key is removed and cannot rejoin.
     #[test]
     fn revoked_key_removes_its_member_permanently() {
         let keyed = |number: u16| Member { key: [number as u8; 32], ..member(number) };
-        let joined =
-            |one: Topology, number| one.after(&Change::Join(keyed(number))).unwrap().unwrap();
-        let three = joined(joined(Topology::first(7, [7; 16], 3, keyed(1)), 2), 3);
-        let two = three.after(&Change::Revoke([3; 32])).unwrap().unwrap();
+        let one = Topology::first(7, [7; 16], 3, keyed(1));
+        let three = one.with(&Change::Join(keyed(2))).with(&Change::Join(keyed(3)));
+        let two = three.with(&Change::Revoke([3; 32]));
         assert_eq!(two.members.len(), 2, "it has no replicas yet");
         assert_eq!(two.after(&Change::Revoke([3; 32])), Ok(None));
-        let with_unknown_revoked = two.after(&Change::Revoke([9; 32])).unwrap().unwrap();
+        let with_unknown_revoked = two.with(&Change::Revoke([9; 32]));
         assert_eq!(with_unknown_revoked.after(&Change::Join(keyed(9))), Err(Refusal::Revoked));
         assert_eq!(with_unknown_revoked.after(&Change::Join(keyed(3))), Err(Refusal::Revoked));
         assert_eq!(
             Topology::decode(&with_unknown_revoked.encode()).as_ref(),
             Ok(&with_unknown_revoked)
         );
-        let one = Topology::first(7, [7; 16], 3, keyed(1));
         assert_eq!(one.after(&Change::Revoke([1; 32])), Err(Refusal::TooFewLeft));
     }
 
@@ -463,7 +429,7 @@ mod tests {
     fn eviction_is_serial_and_keeps_replication_factor() {
         let evict = |number| Change::Evict(member(number).id);
         assert_eq!(topology(3, 3).after(&evict(2)), Err(Refusal::TooFewLeft));
-        let going = after(&topology(5, 3), &evict(2));
+        let going = topology(5, 3).with(&evict(2));
         assert_eq!((&going.leaving[..], &going.gone[..]), (&[2][..], &[2][..]));
         assert_eq!(going.after(&evict(2)), Ok(None));
         assert_eq!(going.after(&evict(3)), Err(Refusal::Busy));
@@ -473,8 +439,8 @@ mod tests {
     #[test]
     fn stay_restores_only_the_named_member() {
         let removed = [2, 3].map(|number| Change::Remove(member(number).id));
-        let both = after(&after(&topology(5, 3), &removed[0]), &removed[1]);
-        let stays = after(&both, &Change::Stay(member(2).id));
+        let both = topology(5, 3).with(&removed[0]).with(&removed[1]);
+        let stays = both.with(&Change::Stay(member(2).id));
         assert_eq!((&stays.leaving[..], &stays.gone[..]), (&[3][..], &[3][..]));
     }
 
@@ -503,18 +469,18 @@ mod tests {
     fn member_cannot_choose_its_ring_positions() {
         let before = topology(3, 3);
         let thief = Member { place: member(1).place, ..member(4) };
-        let joined = after(&before, &Change::Join(thief.clone()));
+        let joined = before.with(&Change::Join(thief.clone()));
         assert_eq!(joined.members[3].place, member(4).place);
-        let replaced = after(&before, &Change::Replace(thief.clone(), member(2).id));
+        let replaced = before.with(&Change::Replace(thief.clone(), member(2).id));
         assert_eq!(replaced.members[3].place, member(2).place);
-        let back = after(&replaced, &Change::Join(Member { store: 77, ..thief }));
+        let back = replaced.with(&Change::Join(Member { store: 77, ..thief }));
         assert_eq!(back.members[3].place, member(2).place);
     }
 
     #[test]
     fn impossible_member_description_is_refused() {
         let nameless = |number| Member { name: String::new(), ..member(number) };
-        let before = after(&topology(3, 3), &Change::Join(nameless(4)));
+        let before = topology(3, 3).with(&Change::Join(nameless(4)));
         let long = "n".repeat(NAME_BYTES_MAX + 1);
         for (member, is_valid) in [
             (nameless(5), true),
@@ -537,13 +503,17 @@ mod tests {
         assert!(!filled(FILLED_COUNT_MAX + 1).is_valid());
     }
 
-    /// Replicas may have moved since the comparisons.
+    /// Replicas may have moved since anti-entropy compared them.
     #[test]
     fn topology_change_resets_the_comparison_round() {
         let before = topology(3, 3);
-        let settled = after(&before, &Change::Settled(member(1).id, before.collection.round, 5));
+        let settled = before.with(&Change::Settled {
+            id: member(1).id,
+            round: before.collection.round,
+            floor: 5,
+        });
         assert_eq!(settled.collection.reported, [1]);
-        assert_eq!(after(&settled, &Change::Replicas(2, 0)).collection.reported, [0; 0]);
+        assert_eq!(settled.with(&Change::Replicas(2, 0)).collection.reported, [0; 0]);
     }
 
     /// Otherwise a node would receive messages that it cannot decode.
@@ -567,7 +537,7 @@ mod tests {
     #[test]
     fn last_epoch_and_last_timestamp_can_be_reached() {
         let before = Topology { epoch: EPOCH_MAX - 1, ..topology(3, 3) };
-        let last = after(&before, &Change::Clear(CLEARED_TIMESTAMP_MAX, 1));
+        let last = before.with(&Change::Clear(CLEARED_TIMESTAMP_MAX, 1));
         assert_eq!((last.epoch, last.cleared_timestamp), (EPOCH_MAX, CLEARED_TIMESTAMP_MAX));
         assert_eq!(last.after(&Change::Replicas(2, 0)), Err(Refusal::Full));
     }

@@ -11,7 +11,7 @@
 //!   round      1           2           3           4
 //!   fence      a           b           c           d
 //!   known      -           a           b           c         by all members
-//!   collected  -           -           a           b         equal on all replicas
+//!   horizon    -           -           a           b         equal on all replicas
 //! ```
 //!
 //! A single unreachable or incomplete member delays garbage collection. While tombstones exist,
@@ -21,31 +21,30 @@
 
 use rkyv::{Archive, Deserialize, Serialize};
 
-use super::CLEARED_TIMESTAMP_MAX;
+use super::{CLEARED_TIMESTAMP_MAX, insert_sorted, is_member_set};
 use crate::model::{NodeId, Timestamp, Version};
 
 /// Garbage collection state: the current round and the versions that earlier rounds reached.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedCollection, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Collection {
     /// Round number. Any other topology change starts a new round.
     pub round: u64,
-    /// Sorted numbers of the members that have completed their comparisons in this round.
+    /// Sorted numbers of the members that have completed anti-entropy in this round.
     pub reported: Vec<u16>,
-    /// The next fence. All writes before it had arrived when the first reporting member started its
-    /// comparisons.
+    /// The lowest floor reported in this round. This and the following fields are timestamps.
     next: u64,
     fence: u64,
+    /// The previous fence, which all members enforce by now.
     known: u64,
     collected: u64,
 }
 
-/// The report of a core that has completed all its comparisons in a round.
+/// The report of a core that has completed anti-entropy in a round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Settled {
     /// Round number.
     pub round: u64,
-    /// All writes up to this timestamp had arrived before the comparisons.
+    /// All writes up to this timestamp had arrived before anti-entropy started.
     pub floor: Timestamp,
     /// The latest timestamp that the core's clock has issued or observed.
     pub latest: Timestamp,
@@ -93,11 +92,9 @@ impl Collection {
 
     /// Records the report of a member whose replicas had all writes up to `floor`.
     pub(super) fn report(&mut self, node: u16, floor: u64, member_count: usize) {
-        if self.reported.contains(&node) {
+        if !insert_sorted(&mut self.reported, node) {
             return;
         }
-        self.reported.push(node);
-        self.reported.sort_unstable();
         self.next = self.next.min(floor);
         if self.reported.len() == member_count {
             self.collected = self.known;
@@ -108,8 +105,7 @@ impl Collection {
     }
 
     pub(super) fn is_valid(&self, is_member: impl Fn(u16) -> bool) -> bool {
-        self.reported.is_sorted_by(|one, next| one < next)
-            && self.reported.iter().all(|node| is_member(*node))
+        is_member_set(&self.reported, is_member)
             && self.round < u64::MAX / 2
             && self.next <= CLEARED_TIMESTAMP_MAX
             && self.fence <= CLEARED_TIMESTAMP_MAX
@@ -178,7 +174,7 @@ mod tests {
         assert_eq!((collection.round, collection.fence()), (1, Version::ZERO));
         collection.start_next_round();
         collection.report(2, 10, 2);
-        assert_eq!(collection.fence(), Version::ZERO, "the first has to compare again");
+        assert_eq!(collection.fence(), Version::ZERO, "node 1 must report again");
         collection.report(1, 5, 2);
         assert_eq!(collection.fence().timestamp.0, 5);
     }

@@ -15,7 +15,7 @@ const LABEL_BYTES_MAX: usize = 63;
 
 /// A host and port to connect to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedEndpoint, attr(allow(missing_docs, reason = "documented on the source type")))]
+#[rkyv(attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Endpoint {
     /// An IP address without brackets, or a host name.
     pub host: String,

@@ -47,13 +47,9 @@ impl Topology {
     /// Returns the layout of this topology, computing it on first use.
     pub(super) fn layout(&self) -> Arc<Layout> {
         let input_hash = hash_inputs(self);
-        let (cached_hash, cached_layout) =
+        let (cached_hash, layout) =
             self.cached_layout.0.get_or_init(|| (input_hash, Arc::new(Layout::new(self))));
-        if *cached_hash == input_hash {
-            Arc::clone(cached_layout)
-        } else {
-            Arc::new(Layout::new(self))
-        }
+        if *cached_hash == input_hash { Arc::clone(layout) } else { Arc::new(Layout::new(self)) }
     }
 
     /// Returns the members that are not leaving, with their indexes.
@@ -70,18 +66,12 @@ impl Topology {
 
     /// Drops a cached layout that belongs to an earlier topology.
     pub(super) fn drop_stale_layout(&mut self) {
-        if self
-            .cached_layout
-            .0
-            .get()
-            .is_some_and(|(cached_hash, _)| *cached_hash != hash_inputs(self))
-        {
+        if self.cached_layout.0.get().is_some_and(|(hash, _)| *hash != hash_inputs(self)) {
             self.cached_layout = CachedLayout::default();
         }
     }
 }
 
-/// Returns a hash of all inputs of the layout.
 fn hash_inputs(topology: &Topology) -> u64 {
     let mut hash = Xxh3::new();
     hash.update(&[topology.replica_count]);
@@ -140,10 +130,11 @@ impl Layout {
         layout
     }
 
-    fn push(&mut self, last: u16, members: Replicas) {
+    /// Appends a run, or extends the previous one if it has the same replicas.
+    fn push(&mut self, last: u16, replicas: Replicas) {
         match self.runs.last_mut() {
-            Some(before) if before.1 == members => before.0 = last,
-            _ => self.runs.push((last, members)),
+            Some((end, previous)) if *previous == replicas => *end = last,
+            _ => self.runs.push((last, replicas)),
         }
     }
 
@@ -181,7 +172,7 @@ fn even_positions(topology: &Topology) -> Vec<(Token, usize)> {
         Token(u64::try_from(end).expect("the rank is below the count"))
     };
     let mut order = Vec::new();
-    for zone in members.chunk_by(|one, other| one.1.zone == other.1.zone) {
+    for zone in members.chunk_by(|(_, a), (_, b)| a.zone == b.zone) {
         // The midpoint of the member's range if the ring were divided among its zone only.
         let middle = |rank: usize| end_of(2 * rank, 2 * zone.len());
         order.extend(zone.iter().enumerate().map(|(rank, (index, _))| (middle(rank), *index)));
@@ -191,7 +182,7 @@ fn even_positions(topology: &Topology) -> Vec<(Token, usize)> {
     order.iter().enumerate().map(|(rank, (_, index))| (end_of(rank, order.len()), *index)).collect()
 }
 
-/// Chooses the replicas for slots whose first ring position is `places[start]`.
+/// Chooses the replicas for slots whose first ring position is `positions[start]`.
 fn choose(
     topology: &Topology,
     positions: &[(Token, usize)],
@@ -217,6 +208,7 @@ fn choose(
             break;
         }
     }
+    // With too few zones, add the skipped members in ring order.
     for index in order {
         if chosen.len() == width {
             break;
@@ -240,15 +232,15 @@ fn zones_of(topology: &Topology) -> Vec<(u16, u64)> {
 
 impl Layout {
     /// Returns true if two members are in the same zone. Members without a zone name never are.
-    fn share_zone(&self, one: u16, other: u16) -> bool {
+    fn share_zone(&self, a: u16, b: u16) -> bool {
         let zone = |node: u16| {
             let at = self.zones.binary_search_by_key(&node, |(key, _)| *key).ok()?;
             Some(self.zones[at].1)
         };
-        zone(one).is_some_and(|key| zone(other) == Some(key))
+        zone(a).is_some_and(|hash| zone(b) == Some(hash))
     }
 
-    /// Returns the next replica set on the way from `present` to `target`, with one replica
+    /// Returns the next replica set on the way from `current` to `target`, with one replica
     /// replaced, added or removed. Returns `None` if the target is reached. Single steps keep a
     /// majority of the current set close to a majority of the next set.
     pub(super) fn step(&self, present: &[u16], target: &[NodeId], leaving: &[u16]) -> Option<Set> {
@@ -288,7 +280,7 @@ mod tests {
 
     use super::super::Change;
     use super::super::placement::Placement;
-    use super::super::slots::{self, Filled};
+    use super::super::slots;
     use super::super::tests::{join, member, moving, settled};
     use super::*;
     use crate::wire::{VERSION, VERSION_MIN};
@@ -300,7 +292,7 @@ mod tests {
         let target: Vec<NodeId> = target.iter().map(|node| NodeId(*node)).collect();
         let mut steps = Vec::new();
         while let Some(next) = layout.step(&present, &target, leaving) {
-            assert!(steps.len() < 20, "it comes to an end");
+            assert!(steps.len() < 20, "the migration terminates");
             steps.push(next.to_vec());
             present = next.to_vec();
         }
@@ -332,11 +324,11 @@ mod tests {
     }
 
     /// Counts the replica sets that have two replicas in one zone.
-    fn shared_count(topology: &Topology, sets: impl Fn(&slots::Run) -> [&Set; 2]) -> usize {
+    fn shared_count(topology: &Topology) -> usize {
         let zone = |node: &u16| &topology.by_node(NodeId(*node)).unwrap().zone;
         let is_shared =
             |set: &&Set| set.iter().map(zone).collect::<BTreeSet<_>>().len() < set.len();
-        topology.slots.iter().flat_map(sets).filter(is_shared).count()
+        topology.slots.iter().flat_map(|run| [&run.present, &run.next]).filter(is_shared).count()
     }
 
     proptest! {
@@ -347,38 +339,42 @@ mod tests {
         #[test]
         fn growing_cluster_keeps_replicas_in_different_zones(
             changes in proptest::collection::vec((0_u16..3, 0_u8..6, any::<u64>()), 1..12),
-            has_one_place: bool,
+            has_one_vnode: bool,
         ) {
-            let weight = if has_one_place { 1 } else { 8 };
-            let in_zone = |number, zone: u16| Member { zone: format!("z{zone}"), weight, ..member(number) };
-            let mut now = Topology::first(7, [7; 16], 3, in_zone(1, 0));
-            for number in 1..3 {
-                now = join(&now, in_zone(number + 1, number));
+            assert_zones_stay_distinct(changes, if has_one_vnode { 1 } else { 8 });
+        }
+    }
+
+    fn assert_zones_stay_distinct(changes: Vec<(u16, u8, u64)>, weight: u16) {
+        let in_zone =
+            |number, zone: u16| Member { zone: format!("z{zone}"), weight, ..member(number) };
+        let mut ring = Topology::first(7, [7; 16], 3, in_zone(1, 0));
+        for number in 1..3 {
+            ring = join(&ring, in_zone(number + 1, number));
+        }
+        for (number, (zone, kind, seed)) in (4..).zip(changes) {
+            let mut rng = fastrand::Rng::with_seed(seed);
+            let leaver = &ring.members[rng.usize(..ring.members.len())];
+            let zone_size = ring.staying().filter(|(_, member)| member.zone == leaver.zone).count();
+            let change = match kind {
+                0 if zone_size > 1 => Change::Leave { id: leaver.id, is_forced: false },
+                _ => Change::Join(in_zone(number, zone)),
+            };
+            if let Ok(Some(next)) = ring.after(&change) {
+                ring = next;
             }
-            for (number, (zone, kind, seed)) in (4..).zip(changes) {
-                let mut rng = fastrand::Rng::with_seed(seed);
-                let any = now.members[rng.usize(..now.members.len())].clone();
-                let in_same_zone = now.members.iter().filter(|it| it.zone == any.zone && !now.leaving.contains(&it.node));
-                let change = match kind {
-                    0 if in_same_zone.count() > 1 => Change::Leave(any.id, false),
-                    _ => Change::Join(in_zone(number, zone)),
-                };
-                if let Ok(Some(next)) = now.after(&change) {
-                    now = next;
-                }
-                prop_assert_eq!(shared_count(&now, |run| [&run.present, &run.next]), 0);
-                // Backfill some of the slots before the next change.
-                for _ in 0..rng.usize(..6) {
-                    let part: Vec<(u16, Filled)> = moving(&now)
-                        .flat_map(|(it, next)| next.iter().map(move |node| (*node, it)))
-                        .collect();
-                    let id = |node: u16| now.by_node(NodeId(node)).unwrap().id;
-                    let part = part.into_iter().filter(|_| rng.bool()).take(slots::FILLED_COUNT_MAX);
-                    let filled = part.map(|(node, it)| (id(node), it)).collect();
-                    let Ok(Some(next)) = now.after(&Change::Fill(filled)) else { break };
-                    now = next;
-                    prop_assert_eq!(shared_count(&now, |run| [&run.present, &run.next]), 0);
-                }
+            assert_eq!(shared_count(&ring), 0);
+            // Backfill some of the slots before the next change.
+            for _ in 0..rng.usize(..6) {
+                let ranges = moving(&ring)
+                    .flat_map(|(range, next)| next.iter().map(move |node| (*node, range)))
+                    .filter(|_| rng.bool())
+                    .take(slots::FILLED_COUNT_MAX)
+                    .map(|(node, range)| (ring.by_node(NodeId(node)).unwrap().id, range))
+                    .collect();
+                let Ok(Some(next)) = ring.after(&Change::Fill(ranges)) else { break };
+                ring = next;
+                assert_eq!(shared_count(&ring), 0);
             }
         }
     }
@@ -443,7 +439,7 @@ mod tests {
     fn replacement_inherits_even_range() {
         let before = with_one_place(&[""; 5], VERSION);
         let change = Change::Replace(Member { weight: 1, ..member(9) }, member(2).id);
-        let replaced = before.after(&change).unwrap().unwrap();
+        let replaced = before.with(&change);
         assert_eq!(replaced.filler_count(), 1);
         assert_eq!(shares(&settled(replaced)), [60.0; 5]);
     }
@@ -454,7 +450,7 @@ mod tests {
     fn ranges_become_even_after_the_last_upgrade() {
         let mut now = with_one_place(&[""; 5], VERSION_EVEN_RANGES - 1);
         for member in now.members.clone() {
-            now = now.after(&Change::Join(Member { version: VERSION, ..member })).unwrap().unwrap();
+            now = now.with(&Change::Join(Member { version: VERSION, ..member }));
             assert_eq!(now.moving_count(), 0);
         }
         assert_ne!(shares(&now), [60.0; 5]);
@@ -468,7 +464,7 @@ mod tests {
             let in_zone =
                 |number: u16| Member { zone: format!("z{number}"), version, ..member(number) };
             let first = Topology::first(7, [7; 16], 3, in_zone(1));
-            first.after(&Change::Join(in_zone(2))).unwrap().unwrap().layout().zones.len()
+            first.with(&Change::Join(in_zone(2))).layout().zones.len()
         };
         assert_eq!((zone_count(VERSION_MIN), zone_count(VERSION_ZONES)), (0, 2));
     }

@@ -50,10 +50,6 @@ mod tests {
     use super::*;
     use crate::token::SLOT_COUNT;
 
-    fn after(before: &Topology, change: &Change) -> Topology {
-        before.after(change).unwrap().unwrap()
-    }
-
     fn remove(number: u16) -> Change {
         Change::Remove(member(number).id)
     }
@@ -63,11 +59,8 @@ mod tests {
     fn sequential_removals_lose_no_data() {
         let five = topology(5, 3);
         assert_eq!(five.lost_by(&remove(2)), 0);
-        let first = after(&five, &remove(2));
-        let both = |run: &&crate::topology::slots::Run| {
-            run.present.contains(&2) && run.present.contains(&3)
-        };
-        assert!(first.slots.iter().any(|run| both(&run)));
+        let first = five.with(&remove(2));
+        assert!(first.slots.iter().any(|it| it.present.contains(&2) && it.present.contains(&3)));
         let lost = first.lost_by(&remove(3));
         assert!((1..SLOT_COUNT / 2).contains(&lost), "{lost}");
         let joiner = Member { name: "new".to_owned(), ..member(6) };
@@ -88,19 +81,19 @@ mod tests {
     #[test]
     fn erased_member_counts_as_lost_until_recovered() {
         let back = Change::Join(Member { store: 99, ..member(2) });
-        let recovering = after(&topology(3, 3), &back);
-        assert_eq!(
-            (recovering.lost_by(&remove(1)), recovering.lost_by(&remove(2))),
-            (SLOT_COUNT, 0)
-        );
-        let healed = after(&recovering, &Change::Recovered(member(2).id, 99));
+        let recovering = topology(3, 3).with(&back);
+        assert_eq!(recovering.lost_by(&remove(1)), SLOT_COUNT);
+        assert_eq!(recovering.lost_by(&remove(2)), 0);
+        let healed = recovering.with(&Change::Recovered { id: member(2).id, store: 99 });
         assert_eq!(healed.lost_by(&remove(1)), 0);
     }
 
     #[test]
     fn handover_loses_nothing() {
-        let gone = after(&topology(5, 3), &remove(2));
-        for change in [Change::Leave(member(3).id, true), Change::Replicas(1, 0), remove(9)] {
+        let gone = topology(5, 3).with(&remove(2));
+        for change in
+            [Change::Leave { id: member(3).id, is_forced: true }, Change::Replicas(1, 0), remove(9)]
+        {
             assert_eq!(gone.lost_by(&change), 0);
         }
         assert_eq!(gone.after(&remove(9)), Err(Refusal::Unknown));

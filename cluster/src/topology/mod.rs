@@ -19,11 +19,11 @@ pub mod slots;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use rkyv::rancor;
+use rkyv::api::high::{HighDeserializer, HighValidator};
+use rkyv::bytecheck::CheckBytes;
 use rkyv::util::AlignedVec;
-use rkyv::{Archive, Deserialize, Serialize};
+use rkyv::{Archive, Deserialize, Serialize, rancor};
 
-use self::change::is_valid;
 pub(crate) use self::change::nowhere;
 pub use self::change::{Change, Refusal, is_nowhere};
 use self::collection::Collection;
@@ -55,9 +55,12 @@ pub const MEMBER_COUNT_MAX: usize = 1_000;
 /// Maximum length of a node or zone name, in bytes.
 pub const NAME_BYTES_MAX: usize = 64;
 
+/// Maximum number of virtual nodes of a member.
+const WEIGHT_MAX: u16 = 4_096;
+
 /// A member of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedMember, attr(allow(missing_docs, reason = "documented on the source type")))]
+#[rkyv(attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Member {
     /// Identity of the node.
     pub id: u64,
@@ -98,11 +101,22 @@ impl Member {
     pub const fn node(&self) -> NodeId {
         NodeId(self.node)
     }
+
+    /// Returns true if the description is within all limits and other nodes can dial its address.
+    fn is_valid(&self) -> bool {
+        (1..=WEIGHT_MAX).contains(&self.weight)
+            && self.shard_count > 0
+            && self.name.len() <= NAME_BYTES_MAX
+            && self.zone.len() <= NAME_BYTES_MAX
+            && self.clients.as_ref().is_none_or(Endpoint::is_valid)
+            && !self.address.ip().to_canonical().is_unspecified()
+            && self.address.port() != 0
+    }
 }
 
 /// The members of a cluster and their shared state.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedTopology, attr(allow(missing_docs, reason = "documented on the source type")))]
+#[rkyv(attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Topology {
     /// Version number of this topology.
     pub epoch: u64,
@@ -241,10 +255,16 @@ impl Topology {
     /// Returns the number of slots that are migrating.
     #[must_use]
     pub fn moving_count(&self) -> u16 {
-        let mut first = 0;
-        let mut count = 0;
+        self.count_slots(Run::is_moving)
+    }
+
+    /// Returns the number of slots in the runs that match `predicate`.
+    fn count_slots(&self, predicate: impl Fn(&Run) -> bool) -> u16 {
+        let (mut first, mut count) = (0, 0);
         for run in &self.slots {
-            count += if run.is_moving() { run.last + 1 - first } else { 0 };
+            if predicate(run) {
+                count += run.last + 1 - first;
+            }
             first = run.last + 1;
         }
         count
@@ -272,46 +292,55 @@ impl Topology {
     ///
     /// Returns [`DecodeError`] for any other input.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut aligned: AlignedVec = AlignedVec::with_capacity(bytes.len());
-        aligned.extend_from_slice(bytes);
-        let topology: Self =
-            rkyv::from_bytes::<_, rancor::Error>(&aligned).map_err(|_| DecodeError)?;
-        if topology.is_valid() { Ok(topology) } else { Err(DecodeError) }
+        decode_checked(bytes, Self::is_valid)
     }
 
     /// Returns true if [`Topology::after`] could have produced this topology.
     pub(crate) fn is_valid(&self) -> bool {
-        self.epoch > 0
-            && self.epoch <= EPOCH_MAX
+        let is_member = |node| self.by_node(NodeId(node)).is_some();
+        let node_sets = [&self.recovering, &self.leaving, &self.gone];
+        (1..=EPOCH_MAX).contains(&self.epoch)
             && self.cleared_timestamp <= CLEARED_TIMESTAMP_MAX
-            && self.replica_count > 0
+            && (1..REPLICA_COUNT_MAX).contains(&usize::from(self.replica_count))
             && self.copies_min <= self.replica_count
-            && usize::from(self.replica_count) < REPLICA_COUNT_MAX
-            && !self.members.is_empty()
-            && self.members.len() <= MEMBER_COUNT_MAX
-            && self.members.iter().all(|member| is_valid(member) && member.node > 0)
+            && (1..=MEMBER_COUNT_MAX).contains(&self.members.len())
+            && self.members.iter().all(|member| member.is_valid() && member.node > 0)
             && self.members.iter().all(|member| member.version >= self.version)
-            && self.members.windows(2).all(|pair| pair[0].node < pair[1].node)
+            && self.members.is_sorted_by(|a, b| a.node < b.node)
             && self.members.last().is_some_and(|member| member.node < self.next_node)
-            && [&self.recovering, &self.leaving, &self.gone].iter().all(|it| {
-                it.is_sorted_by(|one, next| one < next)
-                    && it.iter().all(|node| self.has_node(*node))
-            })
+            && node_sets.iter().all(|nodes| is_member_set(nodes, is_member))
             && self.revoked.len() <= REVOKED_COUNT_MAX
-            && self.revoked.is_sorted_by(|one, next| one < next)
-            && self.collection.is_valid(|node| self.has_node(node))
+            && self.revoked.is_sorted_by(|a, b| a < b)
+            && self.collection.is_valid(is_member)
             && self.slots.last().is_some_and(|run| run.last == SLOT_COUNT - 1)
-            && self.slots.is_sorted_by(|one, next| one.last < next.last)
-            && self.slots.iter().all(|run| run.is_valid(self.epoch, |node| self.has_node(node)))
+            && self.slots.is_sorted_by(|a, b| a.last < b.last)
+            && self.slots.iter().all(|run| run.is_valid(self.epoch, is_member))
             && are_distinct(self.members.iter().map(|member| member.id))
             && are_distinct(self.members.iter().map(|member| member.address))
     }
 }
 
-impl Topology {
-    fn has_node(&self, node: u16) -> bool {
-        self.by_node(NodeId(node)).is_some()
-    }
+/// Deserializes untrusted bytes, which need not be aligned, and checks the result with `is_valid`.
+fn decode_checked<T: Archive>(bytes: &[u8], is_valid: fn(&T) -> bool) -> Result<T, DecodeError>
+where
+    T::Archived: for<'a> CheckBytes<HighValidator<'a, rancor::Error>>
+        + Deserialize<T, HighDeserializer<rancor::Error>>,
+{
+    let mut aligned: AlignedVec = AlignedVec::with_capacity(bytes.len());
+    aligned.extend_from_slice(bytes);
+    rkyv::from_bytes::<T, rancor::Error>(&aligned).ok().filter(is_valid).ok_or(DecodeError)
+}
+
+/// Returns true if `nodes` is strictly ascending and contains only members.
+fn is_member_set(nodes: &[u16], is_member: impl Fn(u16) -> bool) -> bool {
+    nodes.is_sorted_by(|a, b| a < b) && nodes.iter().copied().all(is_member)
+}
+
+/// Adds `node` to a sorted set. Returns false if it was already there.
+fn insert_sorted(nodes: &mut Vec<u16>, node: u16) -> bool {
+    let Err(index) = nodes.binary_search(&node) else { return false };
+    nodes.insert(index, node);
+    true
 }
 
 fn are_distinct<T: Ord>(items: impl ExactSizeIterator<Item = T>) -> bool {
@@ -324,6 +353,14 @@ pub(crate) mod tests {
     use super::slots::Filled;
     use super::*;
     use crate::wire::VERSION;
+
+    impl Topology {
+        /// Applies a change that must be allowed and must have an effect.
+        #[track_caller]
+        pub(crate) fn with(&self, change: &Change) -> Self {
+            self.after(change).expect("the change is allowed").expect("the change has an effect")
+        }
+    }
 
     /// Returns a member with node number 0 whose other fields are derived from `number`.
     pub(crate) fn member(number: u16) -> Member {
@@ -354,14 +391,14 @@ pub(crate) mod tests {
 
     /// Returns the topology after `member` has joined and backfilled all its slots.
     pub(crate) fn join(before: &Topology, member: Member) -> Topology {
-        settled(before.after(&Change::Join(member)).unwrap().unwrap())
+        settled(before.with(&Change::Join(member)))
     }
 
     /// Completes all slot migrations without changing the epoch.
     pub(crate) fn settled(mut topology: Topology) -> Topology {
         while topology.moving_count() > 0 {
             let filled = moving(&topology);
-            let filled = filled.flat_map(|(it, next)| next.iter().map(move |node| (*node, it)));
+            let filled = filled.flat_map(|(range, next)| next.iter().map(move |it| (*it, range)));
             let filled: Vec<(u16, Filled)> = filled.collect();
             slots::fill(&mut topology, &filled);
         }
@@ -395,7 +432,7 @@ pub(crate) mod tests {
         let mut back = member(2);
         assert_eq!(before.after(&Change::Join(back.clone())), Ok(None));
         back.address = SocketAddr::from(([127, 0, 0, 1], 9_999));
-        let after = before.after(&Change::Join(back)).unwrap().unwrap();
+        let after = before.with(&Change::Join(back));
         assert_eq!(after.members[1].node, 2);
         assert_eq!((&after.slots, after.recovering.len()), (&before.slots, 0));
     }
@@ -405,8 +442,8 @@ pub(crate) mod tests {
     fn removed_member_cannot_return_as_before() {
         let before = topology(3, 3);
         let back = Change::Join(Member { node: 2, store: 77, ..member(2) });
-        assert_eq!(before.after(&back).unwrap().unwrap().members.len(), 3);
-        let after = settled(before.after(&Change::Remove(member(2).id)).unwrap().unwrap());
+        assert_eq!(before.with(&back).members.len(), 3);
+        let after = settled(before.with(&Change::Remove(member(2).id)));
         assert_eq!(after.after(&back), Err(Refusal::WasRemoved));
         assert!(after.after(&Change::Join(member(2))).is_ok(), "as a joining node");
     }
@@ -420,15 +457,15 @@ pub(crate) mod tests {
     #[test]
     fn slots_migrate_as_joining_node_backfills() {
         let before = topology(3, 3);
-        let joined = before.after(&Change::Join(member(4))).unwrap().unwrap();
+        let joined = before.with(&Change::Join(member(4)));
         assert!((8_000..16_000).contains(&joined.moving_count()), "three of four replicas");
         let (filled, next) = moving(&joined).next().unwrap();
         assert!(next.contains(&4) && next.len() == 3);
-        assert_eq!(joined.after(&Change::Fill(vec![(member(1).id, filled)])), Ok(None), "it stays");
-        let old = Filled { since: filled.since - 1, ..filled };
-        assert_eq!(joined.after(&Change::Fill(vec![(member(4).id, old)])), Ok(None), "of before");
+        assert_eq!(joined.after(&Change::Fill(vec![(member(1).id, filled)])), Ok(None));
+        let stale = Filled { since: filled.since - 1, ..filled };
+        assert_eq!(joined.after(&Change::Fill(vec![(member(4).id, stale)])), Ok(None));
         let half = Filled { last: filled.first + (filled.last - filled.first) / 2, ..filled };
-        let after = joined.after(&Change::Fill(vec![(member(4).id, half)])).unwrap().unwrap();
+        let after = joined.with(&Change::Fill(vec![(member(4).id, half)]));
         let moved = half.last + 1 - half.first;
         assert_eq!(after.moving_count() + moved, joined.moving_count());
         let placement = placement::Placement::new(&after);
@@ -441,24 +478,26 @@ pub(crate) mod tests {
     #[test]
     fn leaving_member_stays_until_handover_ends() {
         let before = topology(4, 3);
-        let leaves = Change::Leave(member(2).id, false);
-        let leaving = before.after(&leaves).unwrap().unwrap();
+        let leaves = Change::Leave { id: member(2).id, is_forced: false };
+        let leaving = before.with(&leaves);
         assert_eq!((leaving.members.len(), &leaving.leaving[..]), (4, &[2][..]));
         assert!(leaving.voters().all(|node| node != NodeId(2)));
         assert_eq!(leaving.after(&leaves), Ok(None));
-        let stays = leaving.after(&Change::Stay(member(2).id)).unwrap().unwrap();
+        let stays = leaving.with(&Change::Stay(member(2).id));
         assert_eq!((stays.moving_count(), stays.leaving.len()), (0, 0), "nothing had moved yet");
         let left = settled(leaving);
         assert_eq!((left.members.len(), left.leaving.len()), (3, 0));
         assert!(left.slots.iter().all(|run| run.present[..] == [1, 3, 4]));
         // Dropping below the replication factor requires force.
-        let leaves = |is_forced| left.after(&Change::Leave(member(1).id, is_forced));
+        let leaves = |is_forced| left.after(&Change::Leave { id: member(1).id, is_forced });
         assert_eq!(leaves(false), Err(Refusal::TooFewLeft));
-        assert!(
-            settled(leaves(true).unwrap().unwrap()).slots.iter().all(|it| it.present[..] == [3, 4])
-        );
+        let forced = settled(leaves(true).unwrap().unwrap());
+        assert!(forced.slots.iter().all(|run| run.present[..] == [3, 4]));
         let alone = topology(1, 3);
-        assert_eq!(alone.after(&Change::Leave(member(1).id, true)), Err(Refusal::TooFewLeft));
+        assert_eq!(
+            alone.after(&Change::Leave { id: member(1).id, is_forced: true }),
+            Err(Refusal::TooFewLeft)
+        );
     }
 
     /// The replacement receives all replicas of its predecessor, and no other replica moves.
@@ -468,7 +507,7 @@ pub(crate) mod tests {
         let joiner = Member { address: member(2).address, name: member(2).name, ..member(6) };
         assert_eq!(before.after(&Change::Join(joiner.clone())), Err(Refusal::AddressTaken));
         let change = Change::Replace(joiner, member(2).id);
-        let after = settled(before.after(&change).unwrap().unwrap());
+        let after = settled(before.with(&change));
         assert_eq!(after.members.len(), 5);
         let (before, after) =
             (placement::Placement::new(&before), placement::Placement::new(&after));
@@ -481,23 +520,20 @@ pub(crate) mod tests {
         }
     }
 
-    /// A replacement can restart while its predecessor is still a member.
     #[test]
     fn replacement_may_restart_before_its_predecessor_goes() {
         let joiner =
             Member { id: 5, address: member(2).address, name: "n2".to_owned(), ..member(9) };
-        let replaced = topology(4, 3).after(&Change::Replace(joiner.clone(), member(2).id));
-        let back = Member { store: 77, ..joiner };
-        let after = replaced.unwrap().unwrap().after(&Change::Join(back)).unwrap().unwrap();
+        let replaced = topology(4, 3).with(&Change::Replace(joiner.clone(), member(2).id));
+        let after = replaced.with(&Change::Join(Member { store: 77, ..joiner }));
         assert_eq!((&after.recovering[..], after.is_valid()), (&[5][..], true));
     }
 
-    /// Cancelling a replacement keeps both members.
     #[test]
     fn cancelled_replacement_keeps_both_members() {
         let joiner = Member { id: 5, name: "new".to_owned(), ..member(9) };
-        let replaced = topology(4, 3).after(&Change::Replace(joiner, member(2).id));
-        let both = replaced.unwrap().unwrap().after(&Change::Stay(member(2).id)).unwrap().unwrap();
+        let replaced = topology(4, 3).with(&Change::Replace(joiner, member(2).id));
+        let both = replaced.with(&Change::Stay(member(2).id));
         assert_eq!(settled(both).members.len(), 5);
     }
 
@@ -505,7 +541,7 @@ pub(crate) mod tests {
     fn replication_factor_changes_one_replica_per_step() {
         let mut now = topology(5, 1);
         for count in [5, 2, 3] {
-            now = now.after(&Change::Replicas(count, 0)).unwrap().unwrap();
+            now = now.with(&Change::Replicas(count, 0));
             for run in now.slots.iter().filter(|run| run.is_moving()) {
                 assert!(run.present.len().abs_diff(run.next.len()) <= 1);
             }
@@ -520,23 +556,26 @@ pub(crate) mod tests {
     fn member_with_new_store_starts_recovering() {
         let before = topology(3, 3);
         let back = Member { store: 99, ..member(2) };
-        let after = before.after(&Change::Join(back.clone())).unwrap().unwrap();
+        let after = before.with(&Change::Join(back.clone()));
         assert_eq!((since(&after), &after.recovering[..]), (vec![4], &[2][..]));
         let again = Member { store: 100, ..back };
-        let again = after.after(&Change::Join(again)).unwrap().unwrap();
+        let again = after.with(&Change::Join(again));
         assert_eq!((since(&again), &again.recovering[..]), (vec![5], &[2][..]));
-        assert_eq!(again.after(&Change::Recovered(member(2).id, 99)), Ok(None), "that one is gone");
-        let healed = again.after(&Change::Recovered(member(2).id, 100)).unwrap().unwrap();
+        assert_eq!(
+            again.after(&Change::Recovered { id: member(2).id, store: 99 }),
+            Ok(None),
+            "a stale store"
+        );
+        let healed = again.with(&Change::Recovered { id: member(2).id, store: 100 });
         assert_eq!((since(&healed), healed.recovering.len()), (vec![5], 0));
-        assert_eq!(healed.after(&Change::Recovered(member(2).id, 100)), Ok(None));
-        let cleared = again.after(&Change::Clear(7, 1)).unwrap().unwrap();
+        assert_eq!(healed.after(&Change::Recovered { id: member(2).id, store: 100 }), Ok(None));
+        let cleared = again.with(&Change::Clear(7, 1));
         assert!(cleared.recovering.is_empty());
     }
 
     #[test]
     fn address_belongs_to_one_member() {
-        let mut thief = member(4);
-        thief.address = member(1).address;
+        let thief = Member { address: member(1).address, ..member(4) };
         assert_eq!(topology(3, 3).after(&Change::Join(thief)), Err(Refusal::AddressTaken));
     }
 
@@ -562,7 +601,6 @@ pub(crate) mod tests {
     #[test]
     fn unreachable_member_is_not_admitted() {
         let endpoint = |host: &str, port| Some(Endpoint { host: host.to_owned(), port });
-        let elsewhere = |address: &str| address.parse().unwrap();
         for (clients, address, is_valid) in [
             (endpoint("node-4.example", 7_379), "10.0.0.4:7380", true),
             (None, "[2001:db8::1]:7380", true),
@@ -574,7 +612,7 @@ pub(crate) mod tests {
             (None, "0.0.0.0:7380", false),
             (None, "10.0.0.4:0", false),
         ] {
-            let joiner = Member { clients, address: elsewhere(address), ..member(4) };
+            let joiner = Member { clients, address: address.parse().unwrap(), ..member(4) };
             let after = topology(3, 3).after(&Change::Join(joiner.clone()));
             assert_eq!(after != Err(Refusal::Invalid), is_valid, "{joiner:?}");
         }

@@ -18,9 +18,10 @@ pub struct Placement {
     /// The last token of each run of slots that have the same replicas in the same order. The last
     /// run ends at the maximum token.
     ends: Vec<Token>,
+    /// The replicas of each run.
     sets: Vec<ReplicaSet>,
     /// The run index of each slot. Precomputed because a write looks up its replicas many times.
-    runs: Vec<u16>,
+    slot_runs: Vec<u16>,
     is_moving: bool,
 }
 
@@ -29,8 +30,10 @@ impl Placement {
     #[must_use]
     pub fn new(topology: &Topology) -> Self {
         let layout = topology.layout();
-        let (mut ends, mut sets): (Vec<Token>, Vec<ReplicaSet>) = (Vec::new(), Vec::new());
-        let (mut first, mut runs) = (0, Vec::with_capacity(SLOT_COUNT.into()));
+        let mut ends = Vec::new();
+        let mut sets: Vec<ReplicaSet> = Vec::new();
+        let mut slot_runs = Vec::with_capacity(SLOT_COUNT.into());
+        let mut first = 0;
         for run in &topology.slots {
             while first <= run.last {
                 let (end, target) = layout.run(Slot::new(first).expect("the slot is valid"));
@@ -43,13 +46,15 @@ impl Placement {
                     sets.push(set);
                     ends.push(last.last());
                 }
-                runs.resize(first.into(), u16::try_from(sets.len() - 1).expect("a run has a slot"));
+                let index =
+                    u16::try_from(sets.len() - 1).expect("there is at most one run per slot");
+                slot_runs.resize(first.into(), index);
             }
         }
         assert_eq!(ends.last(), Some(&Token::MAX));
         let token_key = TokenKey::new(topology.token_secret);
         let is_moving = sets.iter().any(ReplicaSet::is_moving);
-        Self { epoch: topology.epoch(), token_key, ends, sets, runs, is_moving }
+        Self { epoch: topology.epoch(), token_key, ends, sets, slot_runs, is_moving }
     }
 
     /// Returns true while any slot is migrating.
@@ -93,7 +98,7 @@ impl Placement {
 
     #[inline]
     fn run_of(&self, token: Token) -> usize {
-        self.runs[usize::from(token.slot().number())].into()
+        self.slot_runs[usize::from(token.slot().number())].into()
     }
 
     /// Returns the last token of the run that contains `token`. A run has the same replicas in the
@@ -127,10 +132,9 @@ impl Placement {
 /// across members.
 fn set_of(run: &Run, target: &[NodeId]) -> ReplicaSet {
     let in_order = |set: &[u16]| {
-        let is_in = |node: &&NodeId| set.contains(&node.0);
-        let first = target.iter().filter(is_in).copied();
-        let others = set.iter().map(|node| NodeId(*node)).filter(|node| !target.contains(node));
-        first.chain(others).collect::<Replicas>()
+        let preferred = target.iter().copied().filter(|node| set.contains(&node.0));
+        let others = set.iter().copied().map(NodeId).filter(|node| !target.contains(node));
+        preferred.chain(others).collect::<Replicas>()
     };
     let present = in_order(&run.present);
     if run.is_moving() {
@@ -144,7 +148,7 @@ fn set_of(run: &Run, target: &[NodeId]) -> ReplicaSet {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::Topology;
+    use super::super::Member;
     use super::super::tests::{join, member, topology};
     use super::*;
 
@@ -185,24 +189,18 @@ mod tests {
 
     #[test]
     fn zones_come_before_neighbours() {
+        let zoned = |number, zone: &str| Member { zone: zone.to_owned(), ..member(number) };
         let mut topology = Topology::first(7, [7; 16], 3, zoned(1, "a"));
         for (number, zone) in [(2, "a"), (3, "a"), (4, "b"), (5, "c")] {
             topology = join(&topology, zoned(number, zone));
         }
         let placement = Placement::new(&topology);
         for token in (0..1_000_u64).map(|it| Token(it.wrapping_mul(0x9e37_79b9_7f4a_7c15))) {
-            let mut zones: Vec<&str> = placement
-                .replicas(token)
-                .iter()
-                .map(|node| topology.by_node(*node).unwrap().zone.as_str())
-                .collect();
+            let zone = |node: &NodeId| topology.by_node(*node).unwrap().zone.as_str();
+            let mut zones: Vec<&str> = placement.replicas(token).iter().map(zone).collect();
             zones.sort_unstable();
             assert_eq!(zones, ["a", "b", "c"]);
         }
-    }
-
-    fn zoned(number: u16, zone: &str) -> super::super::Member {
-        super::super::Member { zone: zone.to_owned(), ..member(number) }
     }
 
     #[test]

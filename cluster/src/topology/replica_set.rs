@@ -33,8 +33,7 @@ pub struct ReplicaSet {
 }
 
 impl ReplicaSet {
-    /// Creates the replica set of a slot that is not migrating and is unchanged since epoch
-    /// `since`.
+    /// Creates the replica set of a slot that is not migrating and last changed in `epoch`.
     ///
     /// # Panics
     ///
@@ -44,7 +43,7 @@ impl ReplicaSet {
         Self::moving(&nodes, &nodes, since)
     }
 
-    /// Creates the replica sets of a slot that is migrating from `present` to `next`.
+    /// Creates the replica sets of a slot that is migrating from `current` to `next`.
     ///
     /// # Panics
     ///
@@ -107,14 +106,8 @@ impl ReplicaSet {
 mod tests {
     use super::*;
 
-    const fn nodes<const N: usize>(numbers: [u16; N]) -> [NodeId; N] {
-        let mut nodes = [NodeId(0); N];
-        let mut at = 0;
-        while at < N {
-            nodes[at] = NodeId(numbers[at]);
-            at += 1;
-        }
-        nodes
+    fn nodes<const N: usize>(numbers: [u16; N]) -> [NodeId; N] {
+        numbers.map(NodeId)
     }
 
     #[test]

@@ -22,8 +22,8 @@
 use rkyv::{Archive, Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use super::Topology;
 use super::layout::Layout;
+use super::{Topology, is_member_set};
 use crate::model::NodeId;
 use crate::token::{SLOT_COUNT, Slot};
 
@@ -32,7 +32,6 @@ pub type Set = SmallVec<[u16; 6]>;
 
 /// Adjacent slots with the same replicas. The sets are sorted by member number.
 #[derive(Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedRun, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Run {
     /// The last slot of the run.
     pub last: u16,
@@ -65,7 +64,6 @@ pub const FILLED_COUNT_MAX: usize = 1_024;
 
 /// A range of slots that a member has backfilled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedFilled, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Filled {
     /// The first slot.
     pub first: u16,
@@ -135,8 +133,7 @@ impl Run {
         (1..=epoch).contains(&self.since)
             && self.last < SLOT_COUNT
             && !self.present.is_empty()
-            && sets.iter().all(|set| set.is_sorted_by(|one, next| one < next))
-            && sets.iter().all(|set| set.iter().all(|node| is_member(*node)))
+            && sets.iter().all(|set| is_member_set(set, &is_member))
             && sets.iter().all(|set| set.len() < super::REPLICA_COUNT_MAX)
             && self.filled.iter().all(|node| self.next.contains(node))
     }
@@ -167,7 +164,7 @@ fn rebuild(topology: &mut Topology, layout: &Layout, change: impl Fn(&mut Run, u
     topology.slots = runs;
 }
 
-/// Starts the next migration step towards the layout, in the topology's epoch. `renewed` lists the
+/// Starts the next migration step towards the layout, in the topology's epoch. `new_stores` lists the
 /// members with a new store, which invalidates earlier requests to them.
 pub(super) fn plan(topology: &mut Topology, renewed: &[u16], is_flush: bool) {
     let layout = topology.layout();
@@ -229,8 +226,8 @@ fn backfilled_by(topology: &Topology, filled: &[(u16, Filled)]) -> Vec<Set> {
 
 /// Splits runs at the boundaries of `ranges`.
 fn split_runs(topology: &mut Topology, ranges: &[(u16, Filled)]) {
-    let mut ends: Vec<u16> = ranges.iter().map(|(_, it)| it.last).collect();
-    ends.extend(ranges.iter().filter_map(|(_, it)| it.first.checked_sub(1)));
+    let mut ends: Vec<u16> = ranges.iter().map(|(_, range)| range.last).collect();
+    ends.extend(ranges.iter().filter_map(|(_, range)| range.first.checked_sub(1)));
     ends.sort_unstable();
     ends.dedup();
     let (mut runs, mut first) = (Vec::with_capacity(topology.slots.len() + ends.len()), 0);
@@ -263,8 +260,8 @@ mod tests {
         let is_migrating_to = |target: [u16; 3]| moves.is_migrating_to(&target.map(NodeId), &[]);
         assert!(is_migrating_to([4, 2, 3]));
         assert!(is_migrating_to([5, 4, 2]), "there are more steps to come");
-        assert!(!is_migrating_to([1, 4, 2]), "who goes is wanted again");
-        assert!(!is_migrating_to([2, 3, 5]), "who comes is not wanted any more");
+        assert!(!is_migrating_to([1, 4, 2]), "the dropped replica is a target again");
+        assert!(!is_migrating_to([2, 3, 5]), "the added replica is no longer a target");
         assert!(!run(&[1], &[], &[]).is_migrating_to(&[NodeId(1)], &[]));
     }
 
@@ -288,11 +285,11 @@ mod tests {
     #[test]
     fn slot_never_moves_to_gone_members_only() {
         let two = topology(2, 2);
-        let one = two.after(&Change::Replicas(1, 0)).unwrap().unwrap();
+        let one = two.with(&Change::Replicas(1, 0));
         let is_left_to_second = |run: &Run| run.present[..] == [1, 2] && run.next[..] == [2];
         assert!(one.slots.iter().any(is_left_to_second));
-        let removed = one.after(&Change::Remove(member(2).id)).unwrap().unwrap();
-        assert!(!removed.slots.iter().any(is_left_to_second), "the first has a copy");
+        let removed = one.with(&Change::Remove(member(2).id));
+        assert!(!removed.slots.iter().any(is_left_to_second), "node 1 keeps its replica");
     }
 
     /// New members backfill a slot. If none is added, the remaining members do.
@@ -315,13 +312,13 @@ mod tests {
 
     #[test]
     fn only_backfilled_slots_advance() {
-        let before = topology(3, 3).after(&Change::Join(member(4))).unwrap().unwrap();
+        let before = topology(3, 3).with(&Change::Join(member(4)));
         let (node, since) = (4, before.epoch);
         let fill = |first, last, since| {
             before.after(&Change::Fill(vec![(member(node).id, Filled { first, last, since })]))
         };
         let at = before.slots.iter().position(|it| it.is_moving() && it.last > 3).unwrap() + 1;
-        let [one, .., other] = &before.slots[at..at + 5] else { panic!("there are many") };
+        let [one, .., other] = &before.slots[at..at + 5] else { panic!("too few runs") };
         assert!(other.last - one.last > 3);
         let known = replica_flags(&before, node);
         let ends = [one.last - 1, one.last, one.last + 1, one.last + 2, other.last, other.last + 1];
@@ -332,7 +329,7 @@ mod tests {
                 (*has || is_filled, *comes && !is_filled)
             });
             assert!(expected.eq(replica_flags(&after, node)), "{first} to {last}");
-            assert_eq!(fill(first, last, since - 1), Ok(None), "it was filled for another move");
+            assert_eq!(fill(first, last, since - 1), Ok(None), "a stale epoch");
         }
     }
 

@@ -50,18 +50,14 @@ pub fn write(writer: &mut FrameWriter, kind: Kind, wall_ms: u64, bytes: &[u8], o
 
 /// Returns the payload of a body, or `None` if its length field is invalid.
 #[must_use]
-pub fn read(body: &[u8]) -> Option<&[u8]> {
-    let (len, rest) = body.split_first_chunk::<LEN_BYTES>()?;
-    rest.get(..u32::from_le_bytes(*len) as usize)
+pub fn read(mut body: &[u8]) -> Option<&[u8]> {
+    super::take_prefixed(&mut body)
 }
 
 /// Prefixes `bytes` with a request or reply tag.
 #[must_use]
 pub fn tagged(tag: u8, bytes: &[u8]) -> Vec<u8> {
-    let mut tagged = Vec::with_capacity(bytes.len() + 1);
-    tagged.push(tag);
-    tagged.extend_from_slice(bytes);
-    tagged
+    [&[tag], bytes].concat()
 }
 
 #[cfg(test)]
@@ -84,7 +80,7 @@ mod tests {
             reader.admit(Seal::Checksum);
             reader.push(&out);
             for body in &bodies {
-                let frame = reader.next_frame().expect("it is sound").expect("it is whole");
+                let frame = reader.next_frame().unwrap().expect("the frame is complete");
                 prop_assert_eq!(read(frame.body), Some(&body[..]));
             }
         }
@@ -96,7 +92,6 @@ mod tests {
         }
     }
 
-    /// An unfinished frame is not valid.
     #[test]
     fn begin_reserves_header_and_length() {
         let mut out = vec![7; 16];

@@ -8,10 +8,9 @@
 
 use std::net::IpAddr;
 
-use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
-use super::Malformed;
+use super::{Malformed, aligned};
 
 const CALL: Malformed = Malformed("malformed remote call");
 
@@ -108,9 +107,7 @@ macro_rules! impl_codec {
             /// Returns [`Malformed`] for any other input.
             pub fn decode(bytes: &[u8]) -> Result<(u64, Self), Malformed> {
                 let (id, bytes) = bytes.split_first_chunk::<8>().ok_or(CALL)?;
-                let mut aligned: AlignedVec = AlignedVec::with_capacity(bytes.len());
-                aligned.extend_from_slice(bytes);
-                let decoded = rkyv::from_bytes::<Self, rancor::Error>(&aligned);
+                let decoded = rkyv::from_bytes::<Self, rancor::Error>(&aligned(bytes));
                 Ok((u64::from_le_bytes(*id), decoded.map_err(|_| CALL)?))
             }
         }

@@ -11,12 +11,12 @@
 
 use smallvec::SmallVec;
 
-use super::Malformed;
+use super::{Malformed, take, take_prefixed};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::time::WallTime;
 
-const COMMAND: Malformed = Malformed("malformed forwarded command");
-const REPLY: Malformed = Malformed("malformed reply to a forwarded command");
+const COMMAND_HEADER_BYTES: usize = 22;
+const REPLY_HEADER_BYTES: usize = 31;
 
 /// A client command forwarded to another node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl<'a> Command<'a> {
     pub fn encode(&self) -> Vec<u8> {
         assert!(!self.words.is_empty(), "a command has a name");
         let words_bytes = self.words.iter().map(|word| 4 + word.len()).sum::<usize>();
-        let mut entry = Vec::with_capacity(22 + words_bytes);
+        let mut entry = Vec::with_capacity(COMMAND_HEADER_BYTES + words_bytes);
         entry.extend_from_slice(&self.id.to_le_bytes());
         entry.extend_from_slice(&self.deadline.as_millis().to_le_bytes());
         entry.extend([self.protocol, self.is_relayed.into()]);
@@ -93,18 +93,18 @@ impl<'a> Command<'a> {
     ///
     /// Returns [`Malformed`] if the bytes are not a valid command.
     pub fn take(rest: &mut &'a [u8]) -> Result<Self, Malformed> {
-        Self::try_take(rest).ok_or(COMMAND)
+        Self::try_take(rest).ok_or(Malformed("malformed forwarded command"))
     }
 
     fn try_take(rest: &mut &'a [u8]) -> Option<Self> {
-        let (id, deadline) = (take_u64(rest)?, WallTime::from_millis(take_u64(rest)?));
-        let (protocol, is_relayed) = (take(rest, 1)?[0], take(rest, 1)?[0]);
-        let count = take_length(rest)?;
+        let id = take_u64(rest)?;
+        let deadline = WallTime::from_millis(take_u64(rest)?);
+        let [protocol, is_relayed] = take(rest)?;
+        let count = u32::from_le_bytes(take(rest)?);
         // The count is not trusted, so no memory is reserved for it.
         let mut words = SmallVec::new();
         for _ in 0..count {
-            let len = take_length(rest)?;
-            words.push(take(rest, len)?);
+            words.push(take_prefixed(rest)?);
         }
         let is_valid = matches!((protocol, is_relayed), (2 | 3, 0 | 1)) && !words.is_empty();
         is_valid.then_some(Self { id, deadline, protocol, is_relayed: is_relayed == 1, words })
@@ -119,7 +119,7 @@ impl<'a> CommandReply<'a> {
     /// Panics if the reply is 4 GiB or larger.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut entry = Vec::with_capacity(31 + self.bytes.len());
+        let mut entry = Vec::with_capacity(REPLY_HEADER_BYTES + self.bytes.len());
         entry.extend_from_slice(&self.id.to_le_bytes());
         entry.extend_from_slice(&self.clock.0.to_le_bytes());
         entry.extend_from_slice(&self.version.timestamp.0.to_le_bytes());
@@ -143,14 +143,15 @@ impl<'a> CommandReply<'a> {
     ///
     /// Returns [`Malformed`] if the bytes are not a valid reply.
     pub fn take(rest: &mut &'a [u8]) -> Result<Self, Malformed> {
-        Self::try_take(rest).ok_or(REPLY)
+        Self::try_take(rest).ok_or(Malformed("malformed reply to a forwarded command"))
     }
 
     fn try_take(rest: &mut &'a [u8]) -> Option<Self> {
-        let (id, clock) = (take_u64(rest)?, Timestamp(take_u64(rest)?));
-        let (timestamp, node) = (Timestamp(take_u64(rest)?), take_u16(rest)?);
-        let version = Version { timestamp, node: NodeId(node) };
-        let end = match take(rest, 1)?[0] {
+        let id = take_u64(rest)?;
+        let clock = Timestamp(take_u64(rest)?);
+        let timestamp = Timestamp(take_u64(rest)?);
+        let version = Version { timestamp, node: NodeId(u16::from_le_bytes(take(rest)?)) };
+        let end = match u8::from_le_bytes(take(rest)?) {
             0 => End::Reply,
             1 => End::Count(false),
             2 => End::Count(true),
@@ -159,38 +160,16 @@ impl<'a> CommandReply<'a> {
             5 => End::Uncertain,
             _ => return None,
         };
-        let len = take_length(rest)?;
-        Some(Self { id, clock, version, end, bytes: take(rest, len)? })
+        Some(Self { id, clock, version, end, bytes: take_prefixed(rest)? })
     }
 }
 
 fn length(len: usize) -> [u8; 4] {
-    u32::try_from(len).expect("below 4 GiB").to_le_bytes()
-}
-
-/// Removes `len` bytes from the front.
-fn take<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
-    let (bytes, after) = rest.split_at_checked(len)?;
-    *rest = after;
-    Some(bytes)
-}
-
-fn take_length(rest: &mut &[u8]) -> Option<usize> {
-    let (bytes, after) = rest.split_first_chunk::<4>()?;
-    *rest = after;
-    Some(u32::from_le_bytes(*bytes) as usize)
-}
-
-fn take_u16(rest: &mut &[u8]) -> Option<u16> {
-    let (bytes, after) = rest.split_first_chunk::<2>()?;
-    *rest = after;
-    Some(u16::from_le_bytes(*bytes))
+    u32::try_from(len).expect("the length fits u32").to_le_bytes()
 }
 
 fn take_u64(rest: &mut &[u8]) -> Option<u64> {
-    let (bytes, after) = rest.split_first_chunk::<8>()?;
-    *rest = after;
-    Some(u64::from_le_bytes(*bytes))
+    take(rest).map(u64::from_le_bytes)
 }
 
 #[cfg(test)]
@@ -229,9 +208,7 @@ mod tests {
                 is_relayed: protocol.1,
                 words: words.iter().map(Vec::as_slice).collect(),
             }).collect();
-            for command in &commands {
-                body.extend(command.encode());
-            }
+            body.extend(commands.iter().flat_map(Command::encode));
             let mut rest = &body[..];
             for command in commands {
                 prop_assert_eq!(Command::take(&mut rest), Ok(command));
@@ -246,15 +223,14 @@ mod tests {
                 0..4,
             ),
         ) {
-            let reply = |(id, clock, end, bytes): &(u64, u64, usize, Vec<u8>)| {
-                let (end, version) = (ENDS[*end], version(*clock, *id));
-                CommandReply { id: *id, clock: Timestamp(*clock), version, end, bytes }.encode()
-            };
-            let body: Vec<u8> = replies.iter().flat_map(reply).collect();
+            let replies = replies.iter().map(|(id, clock, index, bytes)| {
+                let version = version(*clock, *id);
+                let clock = Timestamp(*clock);
+                CommandReply { id: *id, clock, version, end: ENDS[*index], bytes }
+            });
+            let body: Vec<u8> = replies.clone().flat_map(|it| it.encode()).collect();
             let mut rest = &body[..];
-            for (id, clock, end, bytes) in &replies {
-                let (version, clock, end) = (version(*clock, *id), Timestamp(*clock), ENDS[*end]);
-                let reply = CommandReply { id: *id, clock, version, end, bytes };
+            for reply in replies {
                 prop_assert_eq!(CommandReply::take(&mut rest), Ok(reply));
             }
             prop_assert!(rest.is_empty());

@@ -14,6 +14,7 @@
 use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
+use super::{aligned, take_prefixed};
 use crate::anti_entropy::{Digest, NEWER_COUNT_MAX, PART_COUNT, Stretch, VERSION_COUNT_MAX};
 use crate::model::{NodeId, Timestamp, Version};
 use crate::mutation::{self, Mutation};
@@ -85,6 +86,7 @@ struct RequestBody {
     own: Body,
 }
 
+// The first byte of a reply.
 const SAME: u8 = 0;
 const PARTS: u8 = 1;
 const TOO_MANY: u8 = 2;
@@ -120,8 +122,7 @@ impl ComparisonRequest {
     /// Returns [`DecodeError`] for any other input.
     pub fn decode(mutation: &Mutation<'_>) -> Result<Self, DecodeError> {
         let first = first_token(mutation).ok_or(DecodeError)?;
-        let mut value: AlignedVec = AlignedVec::new();
-        value.extend_from_slice(mutation.value.ok_or(DecodeError)?);
+        let value = aligned(mutation.value.ok_or(DecodeError)?);
         let body: RequestBody =
             rkyv::from_bytes::<_, rancor::Error>(&value).map_err(|_| DecodeError)?;
         let own = match body.own {
@@ -191,12 +192,12 @@ impl ComparisonReplyWriter {
         Self { value }
     }
 
-    /// Starts an empty [`ComparisonReply::Records`] reply. The versions in `gone` come from the
+    /// Starts an empty [`ComparisonReply::Records`] reply. The `deleted` versions come from the
     /// request.
     ///
     /// # Panics
     ///
-    /// Panics if `gone` has more than `VERSION_COUNT_MAX` versions.
+    /// Panics if there are more than [`VERSION_COUNT_MAX`] of them.
     #[must_use]
     pub fn records(gone: &[(Token, Version)]) -> Self {
         assert!(gone.len() <= VERSION_COUNT_MAX);
@@ -272,16 +273,14 @@ impl<'a> ComparisonReply<'a> {
 }
 
 fn digest(bytes: &[u8; DIGEST_BYTES]) -> Digest {
-    let (count, sum) = bytes.split_at(8);
-    let number =
-        |bytes: &[u8]| u64::from_le_bytes(bytes.try_into().expect("a number has eight bytes"));
-    Digest { count: number(count), sum: number(sum) }
+    let [count, sum] = [0, 1].map(|index| u64::from_le_bytes(bytes.as_chunks().0[index]));
+    Digest { count, sum }
 }
 
 fn gone(bytes: &[u8; DELETED_BYTES]) -> (Token, Version) {
-    let number = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight"));
+    let [token, timestamp] = [0, 1].map(|index| u64::from_le_bytes(bytes.as_chunks().0[index]));
     let node = NodeId(u16::from_le_bytes([bytes[16], bytes[17]]));
-    (Token(number(0)), Version { timestamp: Timestamp(number(8)), node })
+    (Token(token), Version { timestamp: Timestamp(timestamp), node })
 }
 
 impl<'a> Records<'a> {
@@ -308,10 +307,7 @@ impl<'a> Records<'a> {
 }
 
 fn take<'a>(rest: &mut &'a [u8]) -> Result<(&'a [u8], Mutation<'a>), DecodeError> {
-    let (len, after) = rest.split_first_chunk::<4>().ok_or(DecodeError)?;
-    let len = u32::from_le_bytes(*len) as usize;
-    let (archive, after) = after.split_at_checked(len).ok_or(DecodeError)?;
-    *rest = after;
+    let archive = take_prefixed(rest).ok_or(DecodeError)?;
     let mutation = mutation::access(archive).map_err(|_| DecodeError)?;
     if mutation.version == Version::ZERO { Err(DecodeError) } else { Ok((archive, mutation)) }
 }
@@ -364,7 +360,7 @@ mod tests {
         let Ok(ComparisonReply::Records(records)) =
             ComparisonReply::decode(&mutation::access(&bytes).unwrap())
         else {
-            panic!("they are records");
+            panic!("expected a reply with records");
         };
         assert_eq!(records.next, Some(Token(9)));
         assert!(records.gone().eq(versions(2)));
@@ -376,8 +372,7 @@ mod tests {
         #[test]
         fn arbitrary_bytes_are_read_without_a_panic(key: Vec<u8>, value: Vec<u8>, kind in 0_u8..5) {
             let value: Vec<u8> = std::iter::once(kind).chain(value).collect();
-            let mutation =
-                Mutation::new(&key, Some(&value), CARRIER_VERSION);
+            let mutation = Mutation::new(&key, Some(&value), CARRIER_VERSION);
             drop(ComparisonRequest::decode(&mutation));
             if let Ok(ComparisonReply::Records(records)) = ComparisonReply::decode(&mutation) {
                 prop_assert!(records.iter().count() <= value.len());

@@ -38,6 +38,7 @@ const ALIGNMENT: usize = 16;
 /// Maximum buffer capacity that an idle reader retains. A reader also frees a buffer that has been
 /// mostly unused for a while.
 const IDLE_BYTES_MAX: usize = 1 << 20;
+/// A buffer up to this capacity is always retained.
 const IDLE_BYTES: usize = 64 << 10;
 
 const _: () = assert!(CHECK_OFFSET + CHECK_BYTES == HEADER_BYTES);
@@ -62,9 +63,10 @@ pub enum Kind {
 }
 
 /// The integrity check applied to the frames of one direction.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub enum Seal {
     /// A checksum, which detects accidental corruption.
+    #[default]
     Checksum,
     /// A MAC keyed with a secret that both ends share, which also detects forgery.
     Key([u8; 32]),
@@ -74,7 +76,7 @@ impl std::fmt::Debug for Seal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Checksum => "Checksum",
-            Self::Key(_) => "Key(..)",
+            Self::Key(_) => "Mac(..)",
         })
     }
 }
@@ -142,16 +144,10 @@ pub fn begin(out: &mut Vec<u8>) -> usize {
 }
 
 /// Writes the frames of one direction.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct FrameWriter {
     seal: Seal,
     counter: u64,
-}
-
-impl Default for FrameWriter {
-    fn default() -> Self {
-        Self { seal: Seal::Checksum, counter: 0 }
-    }
 }
 
 impl FrameWriter {
@@ -196,10 +192,11 @@ impl FrameWriter {
 }
 
 /// Reassembles the frames of one direction from received bytes.
+#[derive(Default)]
 pub struct FrameReader {
     seal: Seal,
     counter: u64,
-    body_bytes_max: usize,
+    is_authenticated: bool,
     buffer: AlignedVec,
     /// Offset of the first unread frame.
     start: usize,
@@ -207,25 +204,12 @@ pub struct FrameReader {
     peak_bytes: usize,
 }
 
-impl Default for FrameReader {
-    fn default() -> Self {
-        Self {
-            seal: Seal::Checksum,
-            counter: 0,
-            body_bytes_max: PRE_AUTH_BODY_BYTES_MAX,
-            buffer: AlignedVec::new(),
-            start: 0,
-            peak_bytes: 0,
-        }
-    }
-}
-
 impl FrameReader {
     /// Sets the integrity check for subsequent frames and lifts the pre-authentication size limit.
     /// Called once the sender has authenticated.
     pub fn admit(&mut self, seal: Seal) {
         self.seal = seal;
-        self.body_bytes_max = BODY_BYTES_MAX;
+        self.is_authenticated = true;
     }
 
     /// Appends received bytes. The buffer never holds more than the declared frame plus the bytes
@@ -238,6 +222,7 @@ impl FrameReader {
             self.start = 0;
         }
         if self.buffer.is_empty() {
+            // The peak decays, so that a buffer that grew for one burst is eventually freed.
             self.peak_bytes -= self.peak_bytes / 16;
             let is_oversized = self.buffer.capacity() > IDLE_BYTES.max(self.peak_bytes * 4);
             if is_oversized || self.buffer.capacity() > IDLE_BYTES_MAX {
@@ -262,30 +247,23 @@ impl FrameReader {
     pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>, FrameError> {
         let rest = &self.buffer[self.start..];
         let Some(header) = rest.get(..HEADER_BYTES) else {
-            let prefix_len = rest.len().min(MAGIC.len());
-            return if rest[..prefix_len] == MAGIC[..prefix_len] {
-                Ok(None)
-            } else {
-                Err(FrameError::NotAFrame)
-            };
+            let is_prefix = MAGIC.starts_with(&rest[..rest.len().min(MAGIC.len())]);
+            return if is_prefix { Ok(None) } else { Err(FrameError::NotAFrame) };
         };
-        let number = |at: usize| {
-            let mut bytes = [0; 8];
-            bytes.copy_from_slice(&header[at..at + 8]);
-            u64::from_le_bytes(bytes)
-        };
-        let kind = kind_of(header[5]);
-        let (true, Some(kind)) = (header[..4] == MAGIC && header[4] == FORMAT, kind) else {
+        if header[..4] != MAGIC || header[4] != FORMAT {
             return Err(FrameError::NotAFrame);
-        };
-        let bytes = usize::try_from(number(8) & 0xffff_ffff).expect("32 bits");
-        if bytes > self.body_bytes_max {
-            return Err(FrameError::TooLong { bytes, max: self.body_bytes_max });
+        }
+        let kind = kind_of(header[5]).ok_or(FrameError::NotAFrame)?;
+        let u64_at = |offset: usize| u64::from_le_bytes(header[offset..].as_chunks().0[0]);
+        let bytes = u32::from_le_bytes(header[8..].as_chunks().0[0]) as usize;
+        let max = if self.is_authenticated { BODY_BYTES_MAX } else { PRE_AUTH_BODY_BYTES_MAX };
+        if bytes > max {
+            return Err(FrameError::TooLong { bytes, max });
         }
         if !bytes.is_multiple_of(8) {
             return Err(FrameError::NotAFrame);
         }
-        let (wall_ms, counter) = (number(16), number(24));
+        let (wall_ms, counter) = (u64_at(16), u64_at(24));
         let end = HEADER_BYTES + bytes;
         if rest.len() < padded(end) {
             return Ok(None);
@@ -293,9 +271,8 @@ impl FrameReader {
         if counter != self.counter {
             return Err(FrameError::OutOfOrder);
         }
-        if self.seal.check(&header[..CHECK_OFFSET], &rest[HEADER_BYTES..end])
-            != header[CHECK_OFFSET..]
-        {
+        let (fields, check) = header.split_at(CHECK_OFFSET);
+        if self.seal.check(fields, &rest[HEADER_BYTES..end]) != *check {
             return Err(FrameError::Damaged);
         }
         self.counter += 1;
@@ -399,12 +376,11 @@ mod tests {
         let mut second = reader(KEY);
         second.push(&bytes[half..]);
         assert_eq!(second.next_frame(), Err(FrameError::OutOfOrder));
-        let mut other = reader(KEY);
-        other.push(&frames(Seal::Key([8; 32]), &[vec![1; 8]]));
-        assert_eq!(other.next_frame(), Err(FrameError::Damaged));
-        let mut unsealed = reader(KEY);
-        unsealed.push(&frames(Seal::Checksum, &[vec![1; 8]]));
-        assert_eq!(unsealed.next_frame(), Err(FrameError::Damaged));
+        for seal in [Seal::Key([8; 32]), Seal::Checksum] {
+            let mut reader = reader(KEY);
+            reader.push(&frames(seal, &[vec![1; 8]]));
+            assert_eq!(reader.next_frame(), Err(FrameError::Damaged));
+        }
     }
 
     #[test]

@@ -1,7 +1,5 @@
 //! Feeds arbitrary and corrupted bytes to each decoder in this module: see [`crate::fuzz`].
 
-use rkyv::util::AlignedVec;
-
 use super::call::{Call, CallReply};
 use super::command::{Command, CommandReply};
 use super::comparison::{ComparisonReply, ComparisonRequest};
@@ -24,9 +22,8 @@ fn samples() -> Vec<Vec<u8>> {
 /// Decodes a mutation as each payload that a message can carry in it.
 fn compare(mutation: &Mutation<'_>) {
     if let Ok(request) = ComparisonRequest::decode(mutation) {
-        let again = request.encode();
-        let again = mutation::access(&again).expect("it was just written");
-        assert_eq!(ComparisonRequest::decode(&again).as_ref(), Ok(&request));
+        let bytes = request.encode();
+        assert_eq!(ComparisonRequest::decode(&mutation::access(&bytes).unwrap()), Ok(request));
     }
     let _ = ComparisonReply::decode(mutation);
 }
@@ -40,8 +37,7 @@ fn read_as_all(bytes: &[u8]) {
     while !rest.is_empty() && Command::take(&mut rest).is_ok() {}
     let mut rest = bytes;
     while !rest.is_empty() && CommandReply::take(&mut rest).is_ok() {}
-    let mut aligned: AlignedVec = AlignedVec::new();
-    aligned.extend_from_slice(bytes);
+    let aligned = super::aligned(bytes);
     for message in message::read(&aligned) {
         if let Ok(Message::PeerRequest(_, mutation) | Message::Reply(_, Some(mutation))) = message {
             compare(&mutation);

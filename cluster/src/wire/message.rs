@@ -26,7 +26,6 @@ pub type RequestId = u64;
 
 /// The wire form of a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedStamp, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Stamp(u64, u16);
 
 impl From<Version> for Stamp {
@@ -43,7 +42,6 @@ impl From<Stamp> for Version {
 
 /// The reason why a replica rejects a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedReason, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum Reason {
     /// The request refers to a different topology than the replica's.
     Epoch,
@@ -69,7 +67,6 @@ pub enum Reason {
 
 /// A coordinator's request to a replica. It concerns the key of the accompanying mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedPeerRequest, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct PeerRequest {
     /// ID echoed in the reply. 0 requests no reply and is allowed only for repairs.
     pub request: RequestId,
@@ -81,7 +78,6 @@ pub struct PeerRequest {
 
 /// The kinds of requests to a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedPeerRequestKind, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum PeerRequestKind {
     /// Apply the mutation.
     Write,
@@ -135,7 +131,6 @@ impl PeerRequestKind {
 
 /// A replica's reply to a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedReply, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Reply {
     /// ID of the request. It includes the attempt number, so late replies can be recognized.
     pub request: RequestId,
@@ -167,7 +162,6 @@ pub struct Lease {
 
 /// The result of a request. The request kind determines which results are possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedReplyKind, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum ReplyKind {
     /// The mutation was applied or had already been superseded. If a plain write was superseded,
     /// the reply carries a mutation with the newer version and neither key nor value. Nodes running
@@ -226,7 +220,6 @@ pub enum ReplyKind {
 
 /// The header of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedHead, attr(allow(missing_docs, reason = "documented on the source type")))]
 enum Head {
     PeerRequest(PeerRequest),
     Reply(Reply),
@@ -285,8 +278,7 @@ fn push(head: Head, mutation: &[u8], body: &mut Vec<u8>) {
 }
 
 fn pad(body: &mut Vec<u8>) {
-    let to = body.len().next_multiple_of(ALIGNMENT);
-    body.resize(to, 0);
+    body.resize(body.len().next_multiple_of(ALIGNMENT), 0);
 }
 
 /// Iterates over the messages in a frame body, which must be 8-byte aligned. Stops after the first
@@ -304,27 +296,21 @@ pub fn read(body: &[u8]) -> impl Iterator<Item = Result<Message<'_>, DecodeError
     })
 }
 
+fn take_padded<'a>(rest: &mut &'a [u8], len: usize) -> Option<&'a [u8]> {
+    Some(&rest.split_off(..len.next_multiple_of(ALIGNMENT))?[..len])
+}
+
 fn read_one<'a>(rest: &mut &'a [u8]) -> Result<Message<'a>, DecodeError> {
-    let (lengths, mut after) = rest.split_at_checked(LENGTHS_BYTES).ok_or(DecodeError)?;
-    let len_at = |at: usize| {
-        let bytes = [lengths[at], lengths[at + 1], lengths[at + 2], lengths[at + 3]];
-        u32::from_le_bytes(bytes) as usize
-    };
-    let mut take = |len: usize| {
-        let (padded, next) = after.split_at_checked(len.next_multiple_of(ALIGNMENT))?;
-        after = next;
-        Some(&padded[..len])
-    };
-    let head = take(len_at(0)).ok_or(DecodeError)?;
-    let archive = take(len_at(4)).ok_or(DecodeError)?;
-    let archived = rkyv::access::<ArchivedHead, rancor::Error>(head).map_err(|_| DecodeError)?;
-    let head = rkyv::deserialize::<Head, rancor::Error>(archived).map_err(|_| DecodeError)?;
+    let head_len = u32::from_le_bytes(super::take(rest).ok_or(DecodeError)?) as usize;
+    let archive_len = u32::from_le_bytes(super::take(rest).ok_or(DecodeError)?) as usize;
+    let head = take_padded(rest, head_len).ok_or(DecodeError)?;
+    let archive = take_padded(rest, archive_len).ok_or(DecodeError)?;
+    let head = rkyv::from_bytes::<Head, rancor::Error>(head).map_err(|_| DecodeError)?;
     let mutation = if archive.is_empty() {
         None
     } else {
         Some(mutation::access(archive).map_err(|_| DecodeError)?)
     };
-    *rest = after;
     let reply = match head {
         Head::PeerRequest(header) => {
             return mutation.map(|it| Message::PeerRequest(header, it)).ok_or(DecodeError);
@@ -363,45 +349,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    /// Copies the body into a buffer with the alignment that a frame reader provides.
-    fn aligned(body: &[u8]) -> AlignedVec {
-        let mut aligned = AlignedVec::with_capacity(body.len());
-        aligned.extend_from_slice(body);
-        aligned
-    }
+    use crate::wire::aligned;
+    use crate::wire::samples::{REQUEST_KINDS, reply_kinds};
 
     fn heads() -> Vec<Head> {
         let (request, epoch) = (u64::MAX, 3);
-        let kinds = [
-            PeerRequestKind::Write,
-            PeerRequestKind::Read,
-            PeerRequestKind::Prepare,
-            PeerRequestKind::Accept,
-            PeerRequestKind::Repair,
-            PeerRequestKind::Merge,
-            PeerRequestKind::Clock,
-            PeerRequestKind::Mark,
-            PeerRequestKind::ReadWatermark,
-            PeerRequestKind::Compare,
-            PeerRequestKind::PrepareBrief,
-            PeerRequestKind::AcceptDelta,
-            PeerRequestKind::ReadForLease,
-        ];
-        let requests = kinds.map(|kind| Head::PeerRequest(PeerRequest { request, epoch, kind }));
-        let kinds = [
-            ReplyKind::Written { replaced: true },
-            ReplyKind::Found { is_in_order: false },
-            ReplyKind::Promised { is_in_order: true },
-            ReplyKind::Accepted,
-            ReplyKind::Preempted { by: Stamp(7, 2) },
-            ReplyKind::Refused { epoch: 9, reason: Reason::Frozen },
-            ReplyKind::Clock,
-            ReplyKind::StoredWatermark { mark: Stamp(8, 3) },
-            ReplyKind::Compared { is_complete: true },
-            ReplyKind::PromisedBrief { is_in_order: true },
-            ReplyKind::BaseMissing,
-        ];
+        let requests =
+            REQUEST_KINDS.map(|kind| Head::PeerRequest(PeerRequest { request, epoch, kind }));
+        let kinds = reply_kinds().into_iter().chain([ReplyKind::Found { is_in_order: false }]);
         let replies = kinds.map(|kind| Head::Reply(Reply::new(request, kind)));
         let leased = Head::LeasedReply(3, 500, Reply::new(request, ReplyKind::Accepted));
         requests.into_iter().chain(replies).chain([leased]).collect()
@@ -450,20 +405,17 @@ mod tests {
     fn impossible_record_is_malformed() {
         let kinds =
             |is_in_order| [ReplyKind::Found { is_in_order }, ReplyKind::Promised { is_in_order }];
-        let read_one = |kind, record: &[u8]| {
+        let is_valid = |kind, record: &[u8]| {
             let mut body = Vec::new();
             push_reply(Reply::new(1, kind), record, &mut body);
-            read(&aligned(&body)).next().expect("there is one").is_ok()
+            read(&aligned(&body)).next().unwrap().is_ok()
         };
         let written = Version { timestamp: Timestamp(1), node: NodeId(1) };
         for is_in_order in [true, false] {
             for kind in kinds(is_in_order) {
-                assert_eq!(read_one(kind, &[]), is_in_order, "nothing is sure");
-                assert!(
-                    !read_one(kind, &encode_key(b"key", Version::ZERO)),
-                    "it was never written"
-                );
-                assert!(read_one(kind, &encode_key(b"key", written)));
+                assert_eq!(is_valid(kind, &[]), is_in_order, "an absent record is in order");
+                assert!(!is_valid(kind, &encode_key(b"key", Version::ZERO)));
+                assert!(is_valid(kind, &encode_key(b"key", written)));
             }
         }
     }

@@ -49,6 +49,8 @@ pub mod pubsub;
 #[cfg(test)]
 mod samples;
 
+use rkyv::util::AlignedVec;
+
 /// The latest inter-node protocol version that this build supports.
 pub const VERSION: u16 = 18;
 
@@ -89,8 +91,25 @@ pub const VERSION_REPAIR: u16 = 18;
 pub struct Malformed(&'static str);
 
 impl From<Malformed> for &'static str {
-    /// Returns the description of the error.
     fn from(malformed: Malformed) -> Self {
         malformed.0
     }
+}
+
+/// Removes and returns the first `N` bytes, or returns `None` if there are fewer.
+pub(crate) fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
+    rest.split_off(..N)?.try_into().ok()
+}
+
+/// Removes a little-endian `u32` length and returns that many following bytes.
+fn take_prefixed<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = u32::from_le_bytes(take(rest)?) as usize;
+    rest.split_off(..len)
+}
+
+/// Copies `bytes` into a buffer that is aligned for rkyv archives.
+pub(crate) fn aligned(bytes: &[u8]) -> AlignedVec {
+    let mut buffer = AlignedVec::with_capacity(bytes.len());
+    buffer.extend_from_slice(bytes);
+    buffer
 }

@@ -17,7 +17,8 @@ pub const BYTES: usize = 16;
 /// The target that selects the node's control core instead of a shard.
 pub const CONTROL: u16 = u16::MAX;
 
-const MAGIC: [u8; 6] = *b"GRIDKV";
+/// The first bytes of every preamble.
+pub const MAGIC: [u8; 6] = *b"GRIDKV";
 
 /// The content of a preamble.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

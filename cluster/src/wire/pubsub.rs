@@ -8,10 +8,15 @@
 
 #![allow(missing_docs, reason = "rkyv generates undocumented items")]
 
-use rkyv::util::AlignedVec;
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
-use super::Malformed;
+use super::{Malformed, aligned};
+
+// The kind byte of an entry.
+const MESSAGE: u8 = 0;
+const SHARD_MESSAGE: u8 = 1;
+const CHANGED: u8 = 2;
+const FLUSHED: u8 = 3;
 
 /// The kind of a subscription. Each kind has its own namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
@@ -55,13 +60,13 @@ impl<'a> Entry<'a> {
         let writer_bytes;
         let (kind, name, payload): (u8, &[u8], &[u8]) = match *self {
             Self::Message { kind, channel, payload } => {
-                ((kind == TopicKind::Shard).into(), channel, payload)
+                (if kind == TopicKind::Shard { SHARD_MESSAGE } else { MESSAGE }, channel, payload)
             }
             Self::Changed { key, writer } => {
                 writer_bytes = writer.to_le_bytes();
-                (2, key, if writer == 0 { &[] } else { &writer_bytes })
+                (CHANGED, key, if writer == 0 { &[] } else { &writer_bytes })
             }
-            Self::Flushed => (3, &[], &[]),
+            Self::Flushed => (FLUSHED, &[], &[]),
         };
         let lens = [name, payload].map(|it| {
             u32::try_from(it.len()).expect("a name or payload is below 4 GiB").to_le_bytes()
@@ -78,14 +83,14 @@ impl<'a> Entry<'a> {
         let (payload_len, rest) = rest.split_first_chunk()?;
         let (name, rest) = rest.split_at_checked(u32::from_le_bytes(*name_len) as usize)?;
         let (payload, rest) = rest.split_at_checked(u32::from_le_bytes(*payload_len) as usize)?;
-        let entry = match kind {
-            0 => Self::Message { kind: TopicKind::Channel, channel: name, payload },
-            1 => Self::Message { kind: TopicKind::Shard, channel: name, payload },
-            2 => Self::Changed {
+        let entry = match *kind {
+            MESSAGE => Self::Message { kind: TopicKind::Channel, channel: name, payload },
+            SHARD_MESSAGE => Self::Message { kind: TopicKind::Shard, channel: name, payload },
+            CHANGED => Self::Changed {
                 key: name,
                 writer: payload.try_into().map_or(0, u64::from_le_bytes),
             },
-            3 => Self::Flushed,
+            FLUSHED => Self::Flushed,
             _ => return None,
         };
         *batch = rest;
@@ -151,9 +156,7 @@ impl PeerMessage {
     ///
     /// Returns [`Malformed`] for any other input.
     pub fn decode(bytes: &[u8]) -> Result<Self, Malformed> {
-        let mut aligned: AlignedVec = AlignedVec::with_capacity(bytes.len());
-        aligned.extend_from_slice(bytes);
-        rkyv::from_bytes::<Self, rancor::Error>(&aligned)
+        rkyv::from_bytes::<Self, rancor::Error>(&aligned(bytes))
             .map_err(|_| Malformed("malformed pub/sub message"))
     }
 }
@@ -194,12 +197,11 @@ mod tests {
     #[test]
     fn messages_and_entries_round_trip() {
         let (messages, entries) = samples();
-        messages
-            .iter()
-            .for_each(|it| assert_eq!(PeerMessage::decode(&it.encode()).as_ref(), Ok(it)));
-        assert!(
-            matches!(&messages[0], PeerMessage::Messages(batch) if Entry::all(batch).eq(entries))
-        );
+        for message in &messages {
+            assert_eq!(PeerMessage::decode(&message.encode()).as_ref(), Ok(message));
+        }
+        let PeerMessage::Messages(batch) = &messages[0] else { panic!("expected a batch") };
+        assert!(Entry::all(batch).eq(entries));
     }
 
     proptest! {

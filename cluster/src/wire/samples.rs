@@ -47,15 +47,15 @@ fn changes() -> Vec<Change> {
         Change::Nothing,
         Change::Join(light(3)),
         Change::Replace(light(3), 8),
-        Change::Leave(8, true),
+        Change::Leave { id: 8, is_forced: true },
         Change::Remove(8),
         Change::Evict(8),
         Change::Stay(8),
         Change::Replicas(3, 2),
         Change::Fill(vec![(8, filled)]),
-        Change::Settled(8, 2, 77),
+        Change::Settled { id: 8, round: 2, floor: 77 },
         Change::Clear(77, 2),
-        Change::Recovered(8, 5),
+        Change::Recovered { id: 8, store: 5 },
         Change::Revoke([9; 32]),
     ]
 }
@@ -92,6 +92,22 @@ fn responses() -> Vec<Response> {
     ]
 }
 
+pub(super) const REQUEST_KINDS: [PeerRequestKind; 13] = [
+    PeerRequestKind::Write,
+    PeerRequestKind::Read,
+    PeerRequestKind::Prepare,
+    PeerRequestKind::Accept,
+    PeerRequestKind::Repair,
+    PeerRequestKind::Merge,
+    PeerRequestKind::Clock,
+    PeerRequestKind::Mark,
+    PeerRequestKind::ReadWatermark,
+    PeerRequestKind::Compare,
+    PeerRequestKind::PrepareBrief,
+    PeerRequestKind::AcceptDelta,
+    PeerRequestKind::ReadForLease,
+];
+
 fn peer_requests() -> Vec<Vec<u8>> {
     let (value, expires_at) = (Some(&b"value"[..]), Some(WallTime::from_millis(5)));
     let mutation = Mutation::new(b"key", value, VERSION_7).with_expiry(expires_at);
@@ -101,22 +117,23 @@ fn peer_requests() -> Vec<Vec<u8>> {
         push_request(PeerRequest { request: 6, epoch: 5, kind }, &mutation, &mut body);
         body
     };
-    let kinds = [
-        PeerRequestKind::Write,
-        PeerRequestKind::Read,
-        PeerRequestKind::Prepare,
-        PeerRequestKind::Accept,
-        PeerRequestKind::Repair,
-        PeerRequestKind::Merge,
-        PeerRequestKind::Clock,
-        PeerRequestKind::Mark,
-        PeerRequestKind::ReadWatermark,
-        PeerRequestKind::Compare,
-        PeerRequestKind::PrepareBrief,
-        PeerRequestKind::AcceptDelta,
-        PeerRequestKind::ReadForLease,
-    ];
-    kinds.into_iter().map(push).collect()
+    REQUEST_KINDS.map(push).to_vec()
+}
+
+pub(super) fn reply_kinds() -> [ReplyKind; 11] {
+    [
+        ReplyKind::Written { replaced: true },
+        ReplyKind::Found { is_in_order: true },
+        ReplyKind::Promised { is_in_order: true },
+        ReplyKind::Accepted,
+        ReplyKind::Preempted { by: VERSION_7.into() },
+        ReplyKind::Refused { epoch: 5, reason: Reason::Overloaded },
+        ReplyKind::Clock,
+        ReplyKind::StoredWatermark { mark: VERSION_7.into() },
+        ReplyKind::Compared { is_complete: true },
+        ReplyKind::PromisedBrief { is_in_order: true },
+        ReplyKind::BaseMissing,
+    ]
 }
 
 fn replies() -> Vec<Vec<u8>> {
@@ -125,42 +142,24 @@ fn replies() -> Vec<Vec<u8>> {
         push_reply(reply, &[], &mut body);
         body
     };
-    let stamp = || VERSION_7.into();
-    let kinds = [
-        ReplyKind::Written { replaced: true },
-        ReplyKind::Found { is_in_order: true },
-        ReplyKind::Promised { is_in_order: true },
-        ReplyKind::Accepted,
-        ReplyKind::Preempted { by: stamp() },
-        ReplyKind::Refused { epoch: 5, reason: Reason::Overloaded },
-        ReplyKind::Clock,
-        ReplyKind::StoredWatermark { mark: stamp() },
-        ReplyKind::Compared { is_complete: true },
-        ReplyKind::PromisedBrief { is_in_order: true },
-        ReplyKind::BaseMissing,
-    ];
     let lease = Some(Lease { holder: NodeId(3), left_ms: 500 });
     let leased = Reply { lease, ..Reply::new(6, ReplyKind::Accepted) };
-    kinds.into_iter().map(|kind| Reply::new(6, kind)).chain([leased]).map(push).collect()
+    reply_kinds().into_iter().map(|kind| Reply::new(6, kind)).chain([leased]).map(push).collect()
 }
 
 fn comparisons() -> Vec<Vec<u8>> {
     let stretch = Stretch { first: Token(3), last: Token(9) };
-    let ask = |own| {
-        let question = ComparisonRequest { stretch, newer_than: Timestamp(4), own };
-        question.encode().to_vec()
-    };
+    let ask = |own| ComparisonRequest { stretch, newer_than: Timestamp(4), own }.encode().to_vec();
+    let reply = |reply| ComparisonReplyWriter::digests(&reply).finish(None).to_vec();
     let digest = Digest { count: 2, sum: 6 };
     let mut records = ComparisonReplyWriter::records(&[(Token(5), VERSION_7)]);
     records.push(&Mutation::new(b"key", None, VERSION_7));
     vec![
         ask(Summary::Digest(digest)),
         ask(Summary::Versions(vec![(Token(5), VERSION_7)])),
-        ComparisonReplyWriter::digests(&ComparisonReply::Same).finish(None).to_vec(),
-        ComparisonReplyWriter::digests(&ComparisonReply::TooMany).finish(None).to_vec(),
-        ComparisonReplyWriter::digests(&ComparisonReply::Parts(vec![digest; PART_COUNT]))
-            .finish(None)
-            .to_vec(),
+        reply(ComparisonReply::Same),
+        reply(ComparisonReply::TooMany),
+        reply(ComparisonReply::Parts(vec![digest; PART_COUNT])),
         records.finish(Some(Token(7))).to_vec(),
     ]
 }
@@ -256,8 +255,8 @@ fn encodings_match_golden_samples() {
         return std::fs::write(path, samples).unwrap();
     }
     let golden = include_str!("samples.txt");
-    for (golden, now) in golden.lines().zip(samples.lines()) {
-        assert!(golden == now, "other nodes misread it:\n{golden}\n{now}");
+    for (golden, actual) in golden.lines().zip(samples.lines()) {
+        assert_eq!(golden, actual, "the encoding of an existing message changed");
     }
     assert_eq!(golden.lines().count(), samples.lines().count(), "run it with UPDATE_SAMPLES=1");
 }

@@ -31,11 +31,7 @@ impl Account {
         self.0.set(self.0.get().saturating_add(bytes));
     }
 
-    /// Subtracts bytes that were added earlier.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `bytes` exceeds the total.
+    /// Subtracts bytes that were added earlier. Panics if they exceed the total.
     pub(crate) fn subtract(&self, bytes: usize) {
         let remaining = self.0.get().checked_sub(bytes);
         self.0.set(remaining.expect("the account covers its charges"));
@@ -98,8 +94,8 @@ impl WorkBudget {
         self.spent.add(usize::try_from(elapsed.as_nanos()).unwrap_or(usize::MAX));
     }
 
-    #[inline]
     /// Returns true if the budget is exhausted and the core should yield.
+    #[inline]
     pub fn is_spent(&self) -> bool {
         self.spent.bytes() >= Self::PER_TICK
     }
@@ -194,7 +190,7 @@ pub struct Owner {
     limit: usize,
 }
 
-/// Memory that a core holds for one connection.
+/// Memory that a core holds for one connection, released on drop.
 #[derive(Debug)]
 pub struct Share {
     all: ChargeGuard,
@@ -203,7 +199,7 @@ pub struct Share {
 }
 
 impl Owner {
-    /// Creates an empty share in these accounts.
+    /// Opens a charge of zero bytes against these accounts.
     pub fn share(&self) -> Share {
         let user = self.user.as_ref().map(|account| account.charge(0));
         Share { all: self.all.charge(0), user, limit: self.limit }
@@ -248,11 +244,7 @@ mod tests {
         let mut memory = ClientMemory::default();
         let fill = |owner: Owner| {
             let mut share = owner.share();
-            let refused = loop {
-                if let Err(refused) = share.add(10) {
-                    break refused;
-                }
-            };
+            let refused = std::iter::repeat_with(|| share.add(10)).find_map(Result::err).unwrap();
             (share, refused)
         };
         let (first, refused) = fill(memory.owner(Some("a"), 800));

@@ -23,6 +23,7 @@ use crate::wait::{DurablePoint, DurablePoints};
 pub(crate) struct HeldReplies {
     /// Connections whose next reply is held.
     pub(crate) connections: Vec<u64>,
+    /// The destination, kind and length in `bytes` of each reply part.
     parts: Vec<(ReplyTo, ReplyPart, u32)>,
     /// The bytes of the reply parts, concatenated.
     bytes: Vec<u8>,
@@ -52,7 +53,6 @@ pub(crate) struct CommitQueue {
 }
 
 impl CommitQueue {
-    /// Returns the number of held replies, excluding those in connection queues.
     pub(crate) const fn count(&self) -> usize {
         self.count
     }
@@ -61,7 +61,6 @@ impl CommitQueue {
         self.batches.is_empty()
     }
 
-    /// Holds a reply part.
     pub(crate) fn part(
         &mut self,
         point: DurablePoint,
@@ -84,7 +83,6 @@ impl CommitQueue {
         self.batches.entry(point).or_default().jobs.push((job, points));
     }
 
-    /// Holds a transaction branch.
     pub(crate) fn branch(&mut self, point: DurablePoint, id: BranchId) {
         self.count += 1;
         self.batches.entry(point).or_default().branches.push(id);
@@ -104,8 +102,7 @@ impl CommitQueue {
     ) -> Option<(DurablePoint, HeldReplies)> {
         let first = DurablePoint { shard, position: LogPosition(0) };
         let last = DurablePoint { shard, position: through };
-        let point = *self.batches.range(first..=last).next()?.0;
-        let (point, batch) = self.batches.remove_entry(&point)?;
+        let (point, batch) = self.batches.extract_if(first..=last, |_, _| true).next()?;
         self.count -= batch.parts.len() + batch.jobs.len() + batch.branches.len();
         Some((point, batch))
     }

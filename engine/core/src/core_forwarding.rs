@@ -28,6 +28,8 @@ const REQUEST_BYTES_MAX: usize = 32 << 20;
 /// batch from monopolizing the core that serves it.
 const BATCH_COUNT_MAX: usize = 512;
 const BATCH_BYTES_MAX: usize = 1 << 20;
+/// The number of requests whose records are prefetched together.
+const PREFETCH_COUNT: usize = 16;
 
 /// A batch from one core to another. Batches between two cores must arrive in order.
 pub enum Mail {
@@ -49,6 +51,7 @@ struct BatchedRequest {
 }
 
 /// A batch of requests for keys that the receiving core owns.
+#[derive(Default)]
 pub struct RequestBatch {
     from: usize,
     /// The number of the first request.
@@ -58,27 +61,35 @@ pub struct RequestBatch {
     lengths: Vec<u32>,
     /// The arguments, concatenated.
     bytes: Vec<u8>,
-    /// The resume position, as offsets into `requests`, `lengths` and `bytes`.
-    cursor: (usize, usize, usize),
+    cursor: BatchCursor,
+}
+
+/// The next request to serve, as offsets into the vectors of a [`RequestBatch`].
+#[derive(Clone, Copy, Default)]
+struct BatchCursor {
+    request: usize,
+    length: usize,
+    byte: usize,
 }
 
 /// A batch of replies, one per request.
+#[derive(Default)]
 pub struct ReplyBatch {
     from: usize,
-    /// Reply parts, each with the number of its request.
-    parts: Vec<(u64, BatchedReply)>,
+    parts: Vec<BatchedReply>,
+    /// The bytes of the parts, concatenated.
     bytes: Vec<u8>,
 }
 
-enum BatchedReply {
-    /// The length of the reply in the batch, in bytes.
-    Reply(u32),
-    Count(bool),
-    /// The length of an error text in the batch, in bytes.
-    Failed(u32),
+struct BatchedReply {
+    /// The number of the request.
+    id: u64,
+    part: ReplyPart,
+    len: u32,
 }
 
 /// The state of the exchange with one other core.
+#[derive(Default)]
 struct CoreLink {
     /// Full batches that must be posted before the current one.
     full_batches: VecDeque<RequestBatch>,
@@ -86,7 +97,7 @@ struct CoreLink {
     replies: ReplyBatch,
     steps: Vec<TransactionStep>,
     is_stopped: bool,
-    /// The reply slot and size in bytes of each request from number `base` on. `None` marks a
+    /// The reply slot and size in bytes of each request from number `first_id` on. `None` marks a
     /// request that completed before an earlier one.
     outstanding: VecDeque<Option<(ReplySlot, u32)>>,
     base: u64,
@@ -94,6 +105,7 @@ struct CoreLink {
 }
 
 /// The links to all other cores.
+#[derive(Default)]
 pub(crate) struct CoreLinks {
     own: usize,
     links: Vec<CoreLink>,
@@ -108,23 +120,12 @@ pub(crate) struct CoreLinks {
 impl CoreLinks {
     pub(crate) fn new(own: usize, core_count: usize) -> Self {
         let link = |_| CoreLink {
-            full_batches: VecDeque::new(),
             requests: RequestBatch::empty(own),
             replies: ReplyBatch::empty(own),
-            steps: Vec::new(),
-            is_stopped: false,
-            outstanding: VecDeque::new(),
-            base: 0,
-            waiting_bytes: 0,
+            ..CoreLink::default()
         };
         let unposted = vec![0; core_count.div_ceil(64)];
-        Self {
-            own,
-            links: (0..core_count).map(link).collect(),
-            unposted,
-            waiting_count: 0,
-            waiting_bytes: 0,
-        }
+        Self { own, links: (0..core_count).map(link).collect(), unposted, ..Self::default() }
     }
 
     /// Returns the link to `core` and marks it as having something to post.
@@ -139,7 +140,6 @@ impl CoreLinks {
         self.waiting_bytes
     }
 
-    /// Returns the number of outstanding requests.
     pub(crate) const fn waiting_count(&self) -> usize {
         self.waiting_count
     }
@@ -163,8 +163,7 @@ impl CoreLinks {
         let link = self.link_for_write(core);
         if link.requests.is_full() {
             let next = RequestBatch::empty(link.requests.from);
-            let full_batches = std::mem::replace(&mut link.requests, next);
-            link.full_batches.push_back(full_batches);
+            link.full_batches.push_back(std::mem::replace(&mut link.requests, next));
         }
         if link.requests.requests.is_empty() {
             link.requests.first_id = link.base + link.outstanding.len() as u64;
@@ -221,7 +220,7 @@ impl CoreLinks {
         let mut replies = Vec::with_capacity(batch.parts.len());
         self.waiting_count -= batch.parts.len();
         let mut bytes = &batch.bytes[..];
-        for (id, part) in &batch.parts {
+        for &BatchedReply { id, part, len } in &batch.parts {
             let index = usize::try_from(id - link.base).expect("the request index fits into usize");
             let (reply_slot, request_bytes) =
                 link.outstanding[index].take().expect("a request gets only one reply");
@@ -231,14 +230,8 @@ impl CoreLinks {
                 link.outstanding.pop_front();
                 link.base += 1;
             }
-            let (part, len) = match *part {
-                BatchedReply::Reply(len) => (ReplyPart::Reply, len),
-                BatchedReply::Count(counted) => (ReplyPart::Count(counted), 0),
-                BatchedReply::Failed(len) => (ReplyPart::Failed, len),
-            };
-            let (own, rest) = bytes.split_at(len as usize);
-            bytes = rest;
-            replies.push((reply_slot, part, own));
+            let reply = bytes.split_off(..len as usize).expect("a batch contains all its replies");
+            replies.push((reply_slot, part, reply));
         }
         replies
     }
@@ -292,21 +285,17 @@ impl CoreLink {
     /// Takes the next batch. Replies and transaction messages go first, because they free
     /// resources.
     fn take_mail(&mut self) -> Option<Mail> {
-        let own = self.requests.from;
+        let from = self.requests.from;
         if !self.replies.parts.is_empty() {
-            return Some(Mail::ReplyBatch(std::mem::replace(
-                &mut self.replies,
-                ReplyBatch::empty(own),
-            )));
+            let batch = std::mem::replace(&mut self.replies, ReplyBatch::empty(from));
+            return Some(Mail::ReplyBatch(batch));
         }
         if !self.steps.is_empty() {
             return Some(Mail::Steps(TransactionSteps(std::mem::take(&mut self.steps))));
         }
         if self.full_batches.is_empty() && !self.requests.requests.is_empty() {
-            return Some(Mail::RequestBatch(std::mem::replace(
-                &mut self.requests,
-                RequestBatch::empty(own),
-            )));
+            let batch = std::mem::replace(&mut self.requests, RequestBatch::empty(from));
+            return Some(Mail::RequestBatch(batch));
         }
         self.full_batches.pop_front().map(Mail::RequestBatch)
     }
@@ -315,7 +304,7 @@ impl CoreLink {
 impl RequestBatch {
     /// Returns the number of requests that have not been served yet.
     pub fn count(&self) -> usize {
-        self.requests.len() - self.cursor.0
+        self.requests.len() - self.cursor.request
     }
 
     /// Serves the requests in order on `core`, prefetching the records of upcoming ones. Stops
@@ -326,30 +315,26 @@ impl RequestBatch {
         prefetch: impl Fn(&mut W, &[Token]),
         serve: impl Fn(&mut W, ReplyTo, RequestHeader, &[&[u8]]) -> bool,
     ) {
-        let (mut at, mut length_at, mut byte_at) = self.cursor;
-        let mut should_continue = true;
-        while should_continue && at < self.requests.len() {
-            let requests = &self.requests[at..self.requests.len().min(at + 16)];
-            let tokens: SmallVec<[Token; 16]> = requests.iter().map(|it| it.header.token).collect();
+        let mut cursor = self.cursor;
+        'batch: for requests in self.requests[cursor.request..].chunks(PREFETCH_COUNT) {
+            let tokens: SmallVec<[Token; PREFETCH_COUNT]> =
+                requests.iter().map(|it| it.header.token).collect();
             prefetch(core, &tokens);
             for request in requests {
                 let mut arguments: SmallVec<[&[u8]; 8]> = SmallVec::new();
-                let length_end = length_at + request.argument_count as usize;
-                for len in &self.lengths[length_at..length_end] {
-                    let end = byte_at + *len as usize;
-                    arguments.push(&self.bytes[byte_at..end]);
-                    byte_at = end;
+                for &len in &self.lengths[cursor.length..][..request.argument_count as usize] {
+                    arguments.push(&self.bytes[cursor.byte..][..len as usize]);
+                    cursor.byte += len as usize;
                 }
-                length_at = length_end;
-                let reply_to = ReplyTo::Core { core: self.from, id: self.first_id + at as u64 };
-                at += 1;
-                should_continue = serve(core, reply_to, request.header, &arguments);
-                if !should_continue {
-                    break;
+                let id = self.first_id + cursor.request as u64;
+                cursor.length += arguments.len();
+                cursor.request += 1;
+                if !serve(core, ReplyTo::Core { core: self.from, id }, request.header, &arguments) {
+                    break 'batch;
                 }
             }
         }
-        self.cursor = (at, length_at, byte_at);
+        self.cursor = cursor;
     }
 
     fn is_full(&self) -> bool {
@@ -357,25 +342,19 @@ impl RequestBatch {
     }
 
     fn empty(from: usize) -> Self {
-        let (requests, lengths, bytes) = (Vec::new(), Vec::new(), Vec::new());
-        Self { from, first_id: 0, requests, lengths, bytes, cursor: (0, 0, 0) }
+        Self { from, ..Self::default() }
     }
 }
 
 impl ReplyBatch {
     fn empty(from: usize) -> Self {
-        Self { from, parts: Vec::new(), bytes: Vec::new() }
+        Self { from, ..Self::default() }
     }
 
     /// Adds the reply that occupies the last `len` bytes of the buffer.
     fn add(&mut self, id: u64, part: ReplyPart, len: usize) {
         let len = u32::try_from(len).expect("a reply is below 4 GiB");
-        let part = match part {
-            ReplyPart::Reply => BatchedReply::Reply(len),
-            ReplyPart::Count(counted) => BatchedReply::Count(counted),
-            ReplyPart::Failed => BatchedReply::Failed(len),
-            ReplyPart::Wait => unreachable!("a part that must wait is never sent as a reply"),
-        };
-        self.parts.push((id, part));
+        assert!(part != ReplyPart::Wait, "a part that must wait is never sent as a reply");
+        self.parts.push(BatchedReply { id, part, len });
     }
 }

@@ -108,6 +108,7 @@ pub struct Stuck {
 }
 
 /// The waiting work of one core.
+#[derive(Default)]
 pub(crate) struct DiskQueue {
     /// Empty queues are removed.
     queues: BTreeMap<QueueId, VecDeque<QueueEntry>>,
@@ -123,17 +124,8 @@ pub(crate) struct DiskQueue {
 impl DiskQueue {
     /// Creates a queue that is full at `bytes_max`. The bytes of jobs are charged to `account`;
     /// requests account for their own.
-    pub(crate) const fn new(bytes_max: usize, account: Account) -> Self {
-        Self {
-            queues: BTreeMap::new(),
-            tickets: BTreeMap::new(),
-            keyless_count: 0,
-            check_at: Instant::ZERO,
-            len: 0,
-            bytes: 0,
-            bytes_max,
-            account,
-        }
+    pub(crate) fn new(bytes_max: usize, account: Account) -> Self {
+        Self { bytes_max, account, ..Self::default() }
     }
 
     pub(crate) const fn len(&self) -> usize {
@@ -200,8 +192,7 @@ impl DiskQueue {
     /// Marks a ticket as ready. Returns the queue that was waiting for it, if any.
     pub(crate) fn on_ready(&mut self, wait: Wait, result: Result<(), Error>) -> Option<QueueId> {
         let id = self.tickets.remove(&wait)?;
-        let entry =
-            &mut self.queues.get_mut(&id).expect("a queue exists while it waits for a ticket")[0];
+        let entry = &mut self.queues.get_mut(&id).expect("a registered ticket has a queue")[0];
         entry.pending_ticket_count -= 1;
         entry.tickets.push(wait);
         entry.error = entry.error.take().or_else(|| result.err());

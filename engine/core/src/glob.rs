@@ -7,10 +7,10 @@ pub fn matches(pattern: &[u8], text: &[u8]) -> bool {
     matches_within(pattern, text, &mut steps).expect("the match has unlimited steps")
 }
 
-/// Like [`matches()`], but takes at most `steps` steps and subtracts the steps taken. Returns
-/// `None` if the budget runs out.
+/// Like [`matches()`], but subtracts its steps from `steps_left`. Returns `None` if they run out.
 pub fn matches_within(pattern: &[u8], text: &[u8], steps: &mut u64) -> Option<bool> {
     let (mut p, mut t) = (0, 0);
+    // The pattern position after the last `*`, and the end of the text that it has matched.
     let mut backtrack: Option<(usize, usize)> = None;
     while t < text.len() {
         *steps = steps.checked_sub(1)?;
@@ -61,23 +61,19 @@ fn match_class(pattern: &[u8], mut p: usize, byte: u8) -> (usize, bool) {
         p += 1;
     }
     let mut found = false;
-    loop {
-        match pattern.get(p) {
-            None => break,
-            Some(b']') => {
-                p += 1;
-                break;
-            }
-            Some(b'\\') if p + 1 < pattern.len() => {
+    while let Some(&element) = pattern.get(p) {
+        match element {
+            b']' => return (p + 1, found != is_negated),
+            b'\\' if p + 1 < pattern.len() => {
                 found |= pattern[p + 1] == byte;
                 p += 2;
             }
-            Some(&first) if pattern.get(p + 1) == Some(&b'-') && p + 2 < pattern.len() => {
+            first if pattern.get(p + 1) == Some(&b'-') && p + 2 < pattern.len() => {
                 let last = pattern[p + 2];
                 found |= (first.min(last)..=first.max(last)).contains(&byte);
                 p += 3;
             }
-            Some(&literal) => {
+            literal => {
                 found |= literal == byte;
                 p += 1;
             }

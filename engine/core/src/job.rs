@@ -130,13 +130,19 @@ impl JobHeader {
         Self { access: Access::Any, key: Vec::new(), level: Level::Quorum, bytes: 0 };
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum JobKind {
+    Once,
+    Retryable,
+    /// Retryable, and dropped if its caller is gone.
+    ScanStep,
+}
+
 /// A job made of a closure and the channel for its result.
 struct ClosureJob<T, F> {
     token: Option<Token>,
     header: JobHeader,
-    can_wait: bool,
-    /// True for one step of a scan, which may be dropped if its caller is gone.
-    is_step: bool,
+    kind: JobKind,
     work: F,
     hooks: ReplicationHooks<T>,
     result: Option<Result<T, Error>>,
@@ -162,11 +168,11 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
     }
 
     fn name(&self) -> &'static str {
-        if self.is_step { "a key scan" } else { "a call" }
+        if self.kind == JobKind::ScanStep { "a key scan" } else { "a call" }
     }
 
     fn is_wanted(&self) -> bool {
-        !self.is_step || !self.sender.is_closed()
+        self.kind != JobKind::ScanStep || !self.sender.is_closed()
     }
 
     fn level(&self) -> Level {
@@ -178,7 +184,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
     }
 
     fn can_wait(&self) -> bool {
-        self.can_wait
+        self.kind != JobKind::Once
     }
 
     fn run(&mut self, shards: &mut Shards) {
@@ -196,8 +202,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
     }
 
     fn replied(&mut self, reply: Value) -> bool {
-        let read = self.hooks.equivalent.as_ref().map(|equivalent| equivalent.read);
-        self.result = read.and_then(|read| read(reply)).map(Ok);
+        self.result = self.hooks.equivalent.as_ref().and_then(|it| (it.read)(reply)).map(Ok);
         self.result.is_some()
     }
 
@@ -214,7 +219,7 @@ impl<T: Send, F: FnMut(&mut Shards) -> Result<T, Error> + Send> Job for ClosureJ
 pub fn repeatable<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
-    repeatable_with_key(JobHeader::NOTHING, None, work, ReplicationHooks::default())
+    keyless(JobKind::Retryable, Access::Local, work)
 }
 
 /// Like [`repeatable`], for a job with a key. If the key is replicated, the job runs as a dry run.
@@ -225,9 +230,8 @@ pub fn repeatable_with_key<T: Send + 'static>(
     hooks: ReplicationHooks<T>,
 ) -> (Box<dyn Job>, JobResult<T>) {
     let (sender, receiver) = oneshot::async_channel();
-    let (can_wait, is_step, result) = (true, false, None);
-    let job = ClosureJob { token, header, can_wait, is_step, work, hooks, result, sender };
-    (Box::new(job), receiver)
+    let kind = JobKind::Retryable;
+    (Box::new(ClosureJob { token, header, kind, work, hooks, result: None, sender }), receiver)
 }
 
 /// Creates one step of a scan over the keys of a core. The step is dropped if its caller stops
@@ -235,11 +239,7 @@ pub fn repeatable_with_key<T: Send + 'static>(
 pub fn step<T: Send + 'static>(
     work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
 ) -> (Box<dyn Job>, JobResult<T>) {
-    let (sender, receiver) = oneshot::async_channel();
-    let (token, header, hooks) = (None, JobHeader::NOTHING, ReplicationHooks::default());
-    let (can_wait, is_step, result) = (true, true, None);
-    let job = ClosureJob { token, header, can_wait, is_step, work, hooks, result, sender };
-    (Box::new(job), receiver)
+    keyless(JobKind::ScanStep, Access::Local, work)
 }
 
 /// Creates a job that runs exactly once.
@@ -249,10 +249,17 @@ pub fn once<T: Send + 'static>(
 ) -> (Box<dyn Job>, JobResult<T>) {
     let mut work = Some(work);
     let run = move |shards: &mut Shards| Ok(work.take().expect("the job runs once")(shards));
+    keyless(JobKind::Once, access, run)
+}
+
+fn keyless<T: Send + 'static>(
+    kind: JobKind,
+    access: Access,
+    work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
+) -> (Box<dyn Job>, JobResult<T>) {
     let (sender, receiver) = oneshot::async_channel();
-    let (token, header) = (None, JobHeader { access, ..JobHeader::NOTHING });
-    let (work, hooks, result) = (run, ReplicationHooks::default(), None);
-    let (can_wait, is_step) = (false, false);
-    let job = ClosureJob { token, header, can_wait, is_step, work, hooks, result, sender };
+    let header = JobHeader { access, ..JobHeader::NOTHING };
+    let hooks = ReplicationHooks::default();
+    let job = ClosureJob { token: None, header, kind, work, hooks, result: None, sender };
     (Box::new(job), receiver)
 }

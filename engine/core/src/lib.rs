@@ -17,8 +17,8 @@
 //!   permissions
 //! - [`shard`], [`shards`]: the stores; [`wait`]: the conditions that a call waits for; [`views`]:
 //!   state derived from the stores
-//! - [`disk_queue`]: work that cannot run yet; [`core_forwarding`]: requests to other cores; [`job`]:
-//!   embedded API calls
+//! - [`disk_queue`]: work that cannot run yet; [`core_forwarding`]: requests to other cores;
+//!   [`job`]: embedded API calls
 //! - [`transaction`]: atomic multi-key operations; [`scan`]: incremental key scans
 //! - [`pubsub`]: messages for subscribers, and invalidations for client-side caches
 //! - [`dispatch`]: dispatch of requests to the replicas in a cluster

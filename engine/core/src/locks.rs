@@ -84,7 +84,6 @@ impl Locks {
         }
     }
 
-    /// Appends work to the queue at the gate.
     pub(crate) fn arrive(&mut self, work: Gated) {
         self.gate.push_back(work);
     }

@@ -52,13 +52,11 @@ impl Request {
         let RequestHeader { command, protocol, token, client, .. } = header;
         let bytes = arguments.concat();
         let mut end = 0;
-        let ends: SmallVec<_> = arguments
-            .iter()
-            .map(|it| {
-                end += it.len();
-                end
-            })
-            .collect();
+        let mut ends = SmallVec::<[usize; 3]>::with_capacity(arguments.len());
+        for arg in arguments {
+            end += arg.len();
+            ends.push(end);
+        }
         let charge = waiting.charge(size_of::<Self>() + bytes.len() + size_of_val(&ends[..]));
         Self { reply_to, command, protocol, token, client, bytes, ends, charge }
     }
@@ -72,17 +70,14 @@ impl Request {
         (0..self.ends.len()).map(|index| self.argument(index))
     }
 
-    /// Returns the memory of the request, in bytes.
     pub(crate) const fn memory_bytes(&self) -> usize {
         self.charge.bytes()
     }
 
-    /// Returns how the request accesses its key.
     pub(crate) fn access(&self) -> Access {
         self.command.access()
     }
 
-    /// Returns the protocol version of the reply.
     pub(crate) fn protocol(&self) -> Protocol {
         self.protocol
     }

@@ -1,9 +1,10 @@
 //! The shards of one core, and the layout of shards over cores.
 
+use std::rc::Rc;
+
 use gridkv_cluster::{Instant, ShardRange, Token, TokenKey, WallTime};
 use gridkv_storage::{LogPosition, ReadError, Storage};
 use smallvec::SmallVec;
-use std::rc::Rc;
 
 use crate::account::WorkBudget;
 use crate::error::Error;
@@ -33,8 +34,8 @@ impl Layout {
         ShardRange::owner(token, self.shard_count).0
     }
 
-    #[inline]
     /// Returns the core that runs `shard`.
+    #[inline]
     pub fn core_of_shard(self, shard: u16) -> usize {
         usize::from(shard) * self.core_count / usize::from(self.shard_count)
     }
@@ -115,7 +116,6 @@ impl Shards {
         is_rekeyed
     }
 
-    /// Returns true if the token key has been replaced.
     pub(crate) fn was_rekeyed(&self) -> bool {
         self.was_rekeyed
     }
@@ -126,19 +126,15 @@ impl Shards {
         self.core_of(token) == self.local_core
     }
 
-    #[inline]
     /// Returns the core that owns `token`.
+    #[inline]
     pub fn core_of(&self, token: Token) -> usize {
         // A single core owns everything, so there is nothing to compute.
         if self.layout.core_count == 1 { self.local_core } else { self.layout.core_of(token) }
     }
 
     /// Runs `work` and applies all its writes atomically, or none if it fails or has to wait. After
-    /// a crash, each shard has either all of its writes or none.
-    ///
-    /// # Errors
-    ///
-    /// The errors of `work`, and those of [`Shard::set`].
+    /// a crash, each shard has either all of its writes or none. Fails like [`Shard::set`].
     pub(crate) fn in_transaction<T>(
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, Error>,
@@ -148,15 +144,11 @@ impl Shards {
         if let ([shard], true) = (&mut self.shards[..], result.is_ok()) {
             return shard.commit_write_set().and(result);
         }
-        for shard in &mut self.shards {
-            if result.is_ok()
-                && let Err(error) = shard.admit_write_set()
-            {
-                result = Err(error);
-            }
+        if result.is_ok() {
+            result = self.shards.iter_mut().try_for_each(Shard::admit_write_set).and(result);
         }
-        let applies = result.is_ok();
-        self.shards.iter_mut().for_each(|shard| shard.close_write_set(applies));
+        let close = if result.is_ok() { Shard::apply_write_set } else { Shard::discard_write_set };
+        self.shards.iter_mut().for_each(close);
         result
     }
 
@@ -179,16 +171,10 @@ impl Shards {
 
     /// Returns the first and last token that this core owns, or `None` if it has no shards.
     pub fn ends(&self) -> Option<(Token, Token)> {
-        let range = |shard: &Shard| ShardRange::new(shard.index(), self.layout.shard_count);
-        let (first, last) = (self.shards.first()?, self.shards.last()?);
-        Some((range(first).first(), range(last).last()))
+        Some((self.shards.first()?.range().first(), self.shards.last()?.range().last()))
     }
 
-    /// Returns a shard of this core by its index in the node.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the shard belongs to another core.
+    /// Returns a shard by its index in the node. Panics if it belongs to another core.
     pub(crate) fn by_index(&mut self, index: u16) -> &mut Shard {
         &mut self.shards[usize::from(index - self.first)]
     }
@@ -225,7 +211,7 @@ impl Shards {
         }
     }
 
-    /// Removes records that had expired by `until`, with a bounded amount of work. Successive calls
+    /// Removes records that had expired by `cutoff`, with bounded work. Successive calls
     /// visit the shards round-robin.
     pub(crate) fn collect_expired(&mut self, budget: usize, until: WallTime) -> usize {
         if self.shards.is_empty() {
@@ -290,6 +276,10 @@ impl Shards {
     #[inline]
     pub fn have_logs(&self) -> bool {
         self.shards.first().is_some_and(Shard::has_log)
+    }
+
+    pub(crate) fn as_slice(&self) -> &[Shard] {
+        &self.shards
     }
 
     /// Returns the vector of shards, so that the core can lend it.

@@ -42,6 +42,7 @@ pub struct ViewOptions {
 #[derive(Default)]
 pub(crate) struct Views {
     pub(crate) read_index: Option<ReadIndex>,
+    /// The number of reads from other threads that were sampled. See [`SAMPLED_ONE_IN`].
     pub(crate) sampled_count: u64,
     pub(crate) order: Option<BTreeSet<Box<[u8]>>>,
     /// The keys with an expiry, for the listener of a store that reports only tokens.

@@ -23,8 +23,8 @@ pub struct DurablePoint {
     pub(crate) position: LogPosition,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 /// The state of a held reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HoldState {
     /// The position is not durable yet.
     Waiting,
@@ -43,5 +43,5 @@ pub struct Done<T> {
     pub hold: Option<DurablePoint>,
 }
 
-/// The holds of one reply.
+/// The positions that must all be durable before one reply may be sent.
 pub type DurablePoints = SmallVec<[DurablePoint; 1]>;

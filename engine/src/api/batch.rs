@@ -46,11 +46,7 @@ pub enum BatchResult {
 }
 
 impl BatchResult {
-    /// Returns the value of a read.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the result is not from a read.
+    /// Returns the value of a read. Panics for any other result.
     pub(crate) fn into_value(self) -> Option<Vec<u8>> {
         match self {
             Self::Value(value) => value,
@@ -94,7 +90,8 @@ impl Handle {
     /// Creates an empty batch, which costs one message per core instead of one per key.
     #[must_use]
     pub fn batch(&self) -> Batch {
-        Batch::new(self.clone())
+        let cores = (0..self.node().layout.core_count).map(|_| Vec::new()).collect();
+        Batch { handle: self.clone(), cores, count: 0 }
     }
 
     /// Returns the values of `keys` in order, using one message per core instead of one per key.
@@ -114,11 +111,6 @@ impl Handle {
 }
 
 impl Batch {
-    pub(crate) fn new(handle: Handle) -> Self {
-        let cores = (0..handle.node().layout.core_count).map(|_| Vec::new()).collect();
-        Self { handle, cores, count: 0 }
-    }
-
     /// Reads a key.
     #[must_use]
     pub fn get(self, key: impl Into<Vec<u8>>) -> Self {
@@ -168,25 +160,10 @@ impl Batch {
 
     /// Runs the operations. The results are in the order in which the operations were added.
     pub async fn run(self) -> Vec<Result<BatchResult, Error>> {
-        let mut results: Vec<Result<BatchResult, Error>> = vec![Err(Error::Closed); self.count];
+        let mut results = vec![Err(Error::Closed); self.count];
         let mut receivers = Vec::new();
         for (core, mut items) in self.cores.into_iter().enumerate() {
-            // A shared read must not overtake a write, or an earlier read of its key that has yet
-            // to run on the core.
-            if self.handle.allows_shared_reads()
-                && items.iter().all(|item| item.access() == Access::Read)
-            {
-                let mut missed = BTreeSet::new();
-                items.retain(|item| {
-                    let read = || self.handle.read_shared(&item.key, |hit| hit.value());
-                    let Some(value) = (!missed.contains(&item.token)).then(read).flatten() else {
-                        missed.insert(item.token);
-                        return true;
-                    };
-                    results[item.index] = Ok(BatchResult::Value(value));
-                    false
-                });
-            }
+            serve_shared_reads(&self.handle, &mut items, &mut results);
             if items.is_empty() {
                 continue;
             }
@@ -200,14 +177,14 @@ impl Batch {
                 Err(error) => fail_all(&mut results, &indexes, &error),
             }
         }
-        for (indexes, reply_channel) in receivers {
-            match self.handle.wait_for(reply_channel).await {
+        for (indexes, receiver) in receivers {
+            match self.handle.wait_for(receiver).await {
                 Ok(core_results) => {
                     for (index, result) in indexes.into_iter().zip(core_results) {
                         results[index] = result;
                     }
                 }
-                Err(_) => fail_all(&mut results, &indexes, &Error::Interrupted),
+                Err(error) => fail_all(&mut results, &indexes, &error),
             }
         }
         results
@@ -231,7 +208,27 @@ impl Batch {
     }
 }
 
-fn fail_all(results: &mut [Result<BatchResult, Error>], indexes: &[usize], error: &Error) {
+/// Serves one core's reads on the calling thread where possible, and removes them from `items`.
+///
+/// Such a read must not overtake a write, or an earlier read of its key that goes to the core.
+fn serve_shared_reads(handle: &Handle, items: &mut Vec<Item>, results: &mut [ItemResult]) {
+    if !handle.allows_shared_reads() || items.iter().any(|item| item.access() != Access::Read) {
+        return;
+    }
+    let mut missed = BTreeSet::new();
+    items.retain(|item| {
+        if !missed.contains(&item.token)
+            && let Some(value) = handle.read_shared(&item.key, |hit| hit.value())
+        {
+            results[item.index] = Ok(BatchResult::Value(value));
+            return false;
+        }
+        missed.insert(item.token);
+        true
+    });
+}
+
+fn fail_all(results: &mut [ItemResult], indexes: &[usize], error: &Error) {
     for index in indexes {
         results[*index] = Err(error.clone());
     }
@@ -277,10 +274,11 @@ fn lock(shared: &SharedCollector) -> MutexGuard<'_, Collector> {
 /// An item that has to wait, either to run or to become durable.
 struct DeferredItem {
     item: Item,
+    /// Index into the collector's results.
     slot: usize,
     result: Option<ItemResult>,
     level: Level,
-    collector: Arc<Mutex<Collector>>,
+    collector: SharedCollector,
 }
 
 impl Job for DeferredItem {
@@ -366,9 +364,10 @@ fn run_items(
     let mut results = Vec::with_capacity(items.len());
     let mut items = items.into_iter();
     while !items.as_slice().is_empty() {
-        let (mut tokens, mut count) = ([Token::MIN; PREFETCH_COUNT], 0);
+        let count = items.len().min(PREFETCH_COUNT);
+        let mut tokens = [Token::MIN; PREFETCH_COUNT];
         for (token, item) in tokens.iter_mut().zip(items.as_slice()) {
-            (*token, count) = (item.token, count + 1);
+            *token = item.token;
         }
         state.core.shards.prefetch(&tokens[..count]);
         for item in items.by_ref().take(count) {

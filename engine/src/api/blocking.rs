@@ -19,8 +19,12 @@ use crate::api::value::ValueGuard;
 use crate::backup::snapshot::{SnapshotError, SnapshotInfo};
 use crate::runtime::spin;
 
-/// A [`Handle`] whose calls block the calling thread. On an engine core they fail with
-/// [`Error::OnCore`].
+/// A [`Handle`] whose calls block the calling thread.
+///
+/// # Errors
+///
+/// Each method fails like its counterpart on [`Handle`], with [`Error::OnCore`] if it is called on
+/// an engine core, and with [`Error::TimedOut`] after [`Blocking::with_timeout`].
 #[derive(Clone, Debug)]
 pub struct Blocking {
     handle: Handle,
@@ -59,10 +63,6 @@ impl Blocking {
     /// Blocks until an async call of this engine completes, such as [`Handle::publish`] or a method
     /// of [`HashHandle`](crate::HashHandle), [`Keyspace`](crate::Keyspace) or
     /// [`Typed`](crate::Typed).
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of `call`, and those of [`Blocking::set`].
     pub fn wait<T, E: From<Error>>(
         &self,
         call: impl Future<Output = Result<T, E>>,
@@ -70,11 +70,7 @@ impl Blocking {
         self.wait_with_outcome(Outcome::Unknown, call)
     }
 
-    /// Blocks until a read-only call completes.
-    ///
-    /// # Errors
-    ///
-    /// As [`Blocking::wait`].
+    /// Like [`Blocking::wait`] for a read-only call, whose outcome is known even after a timeout.
     fn read<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         self.wait_with_outcome(Outcome::NotApplied, call)
     }
@@ -101,28 +97,16 @@ impl Blocking {
     }
 
     /// Blocking form of [`Handle::get`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get`].
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         self.read(self.handle.get(key))
     }
 
     /// Blocking form of [`Handle::get_ref`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get_ref`].
     pub fn get_ref(&self, key: impl AsRef<[u8]>) -> Result<Option<ValueGuard>, Error> {
         self.read(self.handle.get_ref(key))
     }
 
     /// Blocking form of [`Handle::get_or_try_insert_with`]. The timeout does not interrupt `load`.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get_or_try_insert_with`].
     pub fn get_or_try_insert_with<E: From<Error>>(
         &self,
         key: impl AsRef<[u8]>,
@@ -133,28 +117,16 @@ impl Blocking {
     }
 
     /// Blocking form of [`Handle::get_versioned`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get_versioned`].
     pub fn get_versioned(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
         self.read(self.handle.get_versioned(key))
     }
 
     /// Blocking form of [`Handle::set`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub fn set(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<(), Error> {
         self.wait(self.handle.set(key, value))
     }
 
     /// Blocking form of [`Handle::set_with`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set_with`].
     pub fn set_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -165,10 +137,6 @@ impl Blocking {
     }
 
     /// Blocking form of [`Handle::compare_and_set`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::compare_and_set`].
     pub fn compare_and_set(
         &self,
         key: impl AsRef<[u8]>,
@@ -179,19 +147,11 @@ impl Blocking {
     }
 
     /// Blocking form of [`Handle::delete`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::delete`].
     pub fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
         self.wait(self.handle.delete(key))
     }
 
     /// Blocking form of [`Handle::get_many`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get_many`].
     pub fn get_many<K: AsRef<[u8]>>(
         &self,
         keys: impl IntoIterator<Item = K>,
@@ -200,10 +160,6 @@ impl Blocking {
     }
 
     /// Blocking form of [`Handle::get_and_expire`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get_and_expire`].
     pub fn get_and_expire(
         &self,
         key: impl AsRef<[u8]>,
@@ -213,19 +169,11 @@ impl Blocking {
     }
 
     /// Blocking form of [`Handle::take`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::take`].
     pub fn take(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         self.wait(self.handle.take(key))
     }
 
     /// Blocking form of [`Handle::compare_and_delete`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::compare_and_delete`].
     pub fn compare_and_delete(
         &self,
         key: impl AsRef<[u8]>,
@@ -235,10 +183,6 @@ impl Blocking {
     }
 
     /// Blocking form of [`Handle::append`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::append`].
     pub fn append(
         &self,
         key: impl AsRef<[u8]>,
@@ -248,128 +192,72 @@ impl Blocking {
     }
 
     /// Returns an iterator over all keys. See [`Handle::keys`].
-    ///
-    /// # Errors
-    ///
-    /// [`Error::OnCore`]. Each item can also fail, as with [`Keys::next`](crate::Keys::next).
     pub fn keys(&self) -> Result<BlockingKeys, Error> {
         self.wait(async { Ok(BlockingKeys(self.handle.keys())) })
     }
 
     /// Returns an iterator that blocks for each change and ends when the engine shuts down. See
     /// [`Handle::changes`].
-    ///
-    /// # Errors
-    ///
-    /// [`Error::OnCore`], and the errors of [`Handle::changes`].
     pub fn changes(&self) -> Result<BlockingChanges, Error> {
         self.wait(async { self.handle.changes() }).map(BlockingChanges)
     }
 
     /// Returns an iterator over the changes after `cursor`. See [`Handle::changes_since`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Blocking::changes`].
     pub fn changes_since(&self, cursor: &ChangeCursor) -> Result<BlockingChanges, Error> {
         self.wait(async { self.handle.changes_since(cursor) }).map(BlockingChanges)
     }
 
     /// Blocking form of [`Handle::sync`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::sync`].
     pub fn sync(&self) -> Result<(), Error> {
         self.wait(self.handle.sync())
     }
 
     /// Blocking form of [`Handle::health`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::health`].
     pub fn health(&self) -> Result<Health, Error> {
         self.read(self.handle.health())
     }
 
     /// Blocking form of [`Handle::scan`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::scan`].
     pub fn scan(&self, from: Cursor, prefix: impl AsRef<[u8]>) -> Result<ScanPage, Error> {
         self.read(self.handle.scan(from, prefix))
     }
 
     /// Blocking form of [`Handle::members`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::members`].
     pub fn members(&self) -> Result<Vec<ClusterMember>, Error> {
         self.read(self.handle.members())
     }
 
     /// Blocking form of [`Handle::metrics`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::metrics`].
     pub fn metrics(&self) -> Result<String, Error> {
         self.read(self.handle.metrics())
     }
 
     /// Blocking form of [`Handle::wait_ready`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::wait_ready`].
     pub fn wait_ready(&self) -> Result<(), Error> {
         self.read(self.handle.wait_ready())
     }
 
     /// Blocking form of [`Handle::exists`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::exists`].
     pub fn exists(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
         self.read(self.handle.exists(key))
     }
 
     /// Blocking form of [`Handle::increment`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::increment`].
     pub fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         self.wait(self.handle.increment(key, delta))
     }
 
     /// Blocking form of [`Handle::expire`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::expire`].
     pub fn expire(&self, key: impl AsRef<[u8]>, expiry: Expiry) -> Result<bool, Error> {
         self.wait(self.handle.expire(key, expiry))
     }
 
     /// Blocking form of [`Handle::time_to_live`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::time_to_live`].
     pub fn time_to_live(&self, key: impl AsRef<[u8]>) -> Result<Option<Option<Duration>>, Error> {
         self.read(self.handle.time_to_live(key))
     }
 
     /// Blocking form of [`Handle::run_on`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::run_on`].
     pub fn run_on<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -379,10 +267,6 @@ impl Blocking {
     }
 
     /// Blocking form of [`Handle::transaction`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::transaction`].
     pub fn transaction<T: Send + 'static, E: From<Error> + Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -392,10 +276,6 @@ impl Blocking {
     }
 
     /// Blocking form of [`Handle::update`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::update`].
     pub fn update<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -405,10 +285,6 @@ impl Blocking {
     }
 
     /// Blocking form of [`Handle::update_with`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::update_with`].
     pub fn update_with<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -418,10 +294,6 @@ impl Blocking {
     }
 
     /// Blocking form of [`Handle::run_on_all`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::run_on_all`].
     pub fn run_on_all<T: Send + 'static>(
         &self,
         work: impl Fn(&mut Shard) -> T + Clone + Send + 'static,
@@ -430,37 +302,21 @@ impl Blocking {
     }
 
     /// Blocking form of [`Handle::snapshot`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::snapshot`].
     pub fn snapshot(&self, name: Option<&str>) -> Result<SnapshotInfo, SnapshotError> {
         self.wait(self.handle.snapshot(name))
     }
 
     /// Blocking form of [`Handle::log_stats`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::log_stats`].
     pub fn log_stats(&self) -> Result<Option<LogStats>, Error> {
         self.read(self.handle.log_stats())
     }
 
     /// Blocking form of [`Handle::stats`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::stats`].
     pub fn stats(&self) -> Result<Stats, Error> {
         self.read(self.handle.stats())
     }
 
     /// Blocking form of [`Handle::clear`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::clear`].
     pub fn clear(&self) -> Result<(), Error> {
         self.wait(self.handle.clear())
     }

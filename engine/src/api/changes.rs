@@ -39,13 +39,11 @@ pub(crate) struct ChangeLogs {
 
 impl ChangeLogs {
     pub(crate) fn new(shard_count: u16, core_count: usize) -> Self {
-        let cores = std::iter::repeat_with(AtomicBool::default).take(core_count).collect();
-        let readers = std::iter::repeat_with(OnceLock::new).take(usize::from(shard_count));
         Self {
-            readers: readers.collect(),
+            readers: (0..shard_count).map(|_| OnceLock::new()).collect(),
             event: Event::new(),
             is_closed: AtomicBool::new(false),
-            cores,
+            cores: (0..core_count).map(|_| AtomicBool::new(false)).collect(),
         }
     }
 
@@ -63,10 +61,7 @@ impl ChangeLogs {
 
     /// Returns the cores that serve change stream clients and may need to be woken.
     pub(crate) fn cores(&self) -> impl Iterator<Item = usize> {
-        let cores = self.cores.iter().enumerate();
-        cores
-            .filter(|(_, is_subscribed)| is_subscribed.load(Ordering::Relaxed))
-            .map(|(core, _)| core)
+        (0..self.cores.len()).filter(|core| self.cores[*core].load(Ordering::Relaxed))
     }
 
     /// Ends the stream. Called once no core writes any more.
@@ -144,6 +139,7 @@ pub enum Change {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangeCursor {
     run_id: String,
+    /// The next sequence number to read from each shard.
     next: Vec<u64>,
 }
 
@@ -188,14 +184,14 @@ impl Handle {
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// use gridkv::Change;
     ///
-    /// let engine = gridkv::Engine::builder().cores(1).storage("memory").change_log(1 << 20).open()?;
+    /// let builder = gridkv::Engine::builder().storage("memory");
+    /// let engine = builder.change_log(1 << 20).open()?;
     /// let store = engine.handle().blocking();
     /// let mut changes = store.changes()?;
     /// store.set("greeting", "hello")?;
-    /// match changes.next() {
-    ///     Some(Change::Set { key, value, .. }) => assert_eq!((&key[..], &value[..]), (&b"greeting"[..], &b"hello"[..])),
-    ///     other => panic!("{other:?}"),
-    /// }
+    /// let Some(Change::Set { key, value, .. }) = changes.next() else { unreachable!() };
+    /// assert_eq!(key, b"greeting");
+    /// assert_eq!(value, b"hello");
     /// # engine.shutdown()?;
     /// # Ok(())
     /// # }
@@ -234,6 +230,7 @@ impl Handle {
 /// the engine shuts down.
 pub struct Changes {
     node: Arc<Node>,
+    /// The next sequence number to read from each shard.
     next: Vec<Sequence>,
     /// Shards for which [`Change::Lagged`] is still to be reported.
     lagged: Vec<u16>,
@@ -257,17 +254,20 @@ impl Changes {
     fn of(node: &Arc<Node>) -> Result<Self, Error> {
         let change_logs = node.change_logs.as_ref().ok_or(Error::ChangeLogOff)?;
         let shards = 0..change_logs.readers.len();
-        let next = shards.map(|shard| change_logs.reader(shard).next()).collect();
-        Ok(Self::new(Arc::clone(node), next))
+        Ok(Self {
+            node: Arc::clone(node),
+            next: shards.map(|shard| change_logs.reader(shard).next()).collect(),
+            lagged: Vec::new(),
+            core: None,
+            next_shard: 0,
+            prefix: Vec::new(),
+            buffer: AlignedVec::new(),
+            listener: None,
+        })
     }
 
     fn change_logs(&self) -> &ChangeLogs {
         self.node.change_logs.as_ref().expect("the change log is enabled")
-    }
-
-    fn new(node: Arc<Node>, next: Vec<Sequence>) -> Self {
-        let (lagged, prefix, buffer) = (Vec::new(), Vec::new(), AlignedVec::new());
-        Self { node, next, lagged, core: None, next_shard: 0, prefix, buffer, listener: None }
     }
 
     /// Reports only changes to keys that start with `prefix`, and events that concern a whole
@@ -347,8 +347,8 @@ impl Changes {
                 match seen {
                     Seen::Overrun { .. } => return Some(visit(ChangeItem::Lagged(index))),
                     Seen::Cleared(_) => return Some(visit(ChangeItem::Cleared(index))),
-                    Seen::Changed(it) if it.key.starts_with(&self.prefix) => {
-                        return Some(visit(ChangeItem::Changed(it.without_receipts())));
+                    Seen::Changed(mutation) if mutation.key.starts_with(&self.prefix) => {
+                        return Some(visit(ChangeItem::Changed(mutation.without_receipts())));
                     }
                     _ => {}
                 }
@@ -360,11 +360,9 @@ impl Changes {
 
     fn poll_change(&mut self, context: &mut Context<'_>) -> Poll<Option<Change>> {
         loop {
-            let node = Arc::clone(&self.node);
-            let change_logs = node.change_logs.as_ref().expect("the change log is enabled");
             // Load the flag before reading, so that no change before the end of the stream is
             // missed.
-            let is_closed = change_logs.is_closed.load(Ordering::Acquire);
+            let is_closed = self.change_logs().is_closed.load(Ordering::Acquire);
             if let Some(change) = self.try_next() {
                 return Poll::Ready(Some(change));
             }
@@ -373,7 +371,7 @@ impl Changes {
             }
             match &mut self.listener {
                 // Check again after registering, because a change may have arrived in between.
-                None => self.listener = Some(change_logs.event.listen()),
+                None => self.listener = Some(self.change_logs().event.listen()),
                 Some(listener) => {
                     ready!(Pin::new(listener).poll(context));
                     self.listener = None;
@@ -452,7 +450,6 @@ impl Iterator for BlockingChanges {
 mod tests {
     use super::*;
 
-    /// A cursor round-trips through text, and malformed text is rejected.
     #[test]
     fn position_round_trips_as_text() {
         let cursor = ChangeCursor { run_id: "ab12".to_owned(), next: vec![1, 77] };

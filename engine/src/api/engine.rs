@@ -34,6 +34,7 @@ impl Engine {
     fn stop_admin(&mut self) {
         let admin = self.admin.take();
         if !self.threads.node.process.is_current() {
+            // A forked child has no admin thread to join.
             std::mem::forget(admin);
         }
     }

@@ -150,10 +150,8 @@ impl Handle {
         let fullness_reason = cores.iter().find_map(|it| it.fullness_reason).map(str::to_owned);
         let is_starting = cores.iter().any(|it| it.is_starting);
         let stuck: Vec<String> = cores.iter().filter_map(|it| it.stuck.clone()).collect();
-        let lacks_quorum = |reasons: &Vec<Unready>| {
-            reasons.iter().any(|reason| matches!(reason, Unready::NoQuorum(_)))
-        };
-        let lacks_quorum = cores.iter().any(|it| lacks_quorum(&it.unready));
+        let lacks_quorum =
+            cores.iter().flat_map(|it| &it.unready).any(|it| matches!(it, Unready::NoQuorum(_)));
         let mut lines = unready_lines(cores.into_iter().flat_map(|it| it.unready));
         if let Some(cluster) = self.node().cluster {
             match cluster.join_problem(self).await {
@@ -165,8 +163,8 @@ impl Handle {
         }
         if !failed_shards.is_empty() {
             lines.push(format!(
-                "these shards reject writes because their WAL has failed: {failed_shards:?}; see the node's \
-                 log, then restart it"
+                "these shards reject writes because their WAL has failed: {failed_shards:?}; see \
+                 the node's log, then restart it"
             ));
         }
         if lacks_quorum && let Some(cluster) = self.node().cluster {
@@ -204,11 +202,9 @@ impl Handle {
     pub async fn drain(&self, is_draining: bool) -> Result<(), Error> {
         self.node().draining.store(is_draining, Ordering::Release);
         let apply_draining = move |state: &mut CoreState| {
-            state
-                .core
-                .replication
-                .iter_mut()
-                .for_each(|replication| replication.set_draining(is_draining));
+            if let Some(replication) = &mut state.core.replication {
+                replication.set_draining(is_draining);
+            }
         };
         self.on_all_cores(apply_draining).await?;
         tracing::info!(is_draining, "drain state changed");
@@ -285,7 +281,6 @@ impl Handle {
     }
 }
 
-/// The health of one core.
 struct CoreHealth {
     /// Shards whose WAL has failed.
     failed_shards: Vec<u16>,
@@ -300,7 +295,8 @@ struct CoreHealth {
 fn core_health(state: &mut CoreState) -> CoreHealth {
     let now = state.time();
     let CoreState { id, core, .. } = state;
-    let (shards, replication, stuck) = (&core.shards, &core.replication, core.stuck(now.at));
+    let (shards, replication) = (&core.shards, &core.replication);
+    let stuck = core.stuck(now.at);
     let count = stuck.len();
     let failed_shards = shards.iter().filter(|shard| shard.has_failed()).map(Shard::index);
     let stuck = stuck.into_iter().max_by_key(|it| it.waited).map(|Stuck { name, waited }| {
@@ -319,8 +315,9 @@ fn core_health(state: &mut CoreState) -> CoreHealth {
 
 /// Returns one line for each reason why requests at `quorum` cannot be served.
 fn unready_lines(reasons: impl Iterator<Item = Unready>) -> Vec<String> {
-    let (mut lines, mut slots) = (BTreeSet::new(), 0_u32);
-    let mut recovering = (0, 0);
+    let mut lines = BTreeSet::new();
+    let mut slots = 0_u32;
+    let (mut incomplete_count, mut range_count) = (0, 0);
     for reason in reasons {
         let line = match reason {
             // The control core reports this reason in more detail.
@@ -330,8 +327,9 @@ fn unready_lines(reasons: impl Iterator<Item = Unready>) -> Vec<String> {
                 "verifying with the other replicas that no acknowledged writes were lost"
             }
             Unready::Empty => "this node has lost its data and serves no keys",
-            Unready::Recovering(incomplete_count, count) => {
-                recovering = (recovering.0 + incomplete_count, recovering.1 + count);
+            Unready::Recovering(incomplete, total) => {
+                incomplete_count += incomplete;
+                range_count += total;
                 continue;
             }
             Unready::Clearing => "a FLUSHALL is still being applied on this node",
@@ -347,11 +345,10 @@ fn unready_lines(reasons: impl Iterator<Item = Unready>) -> Vec<String> {
         lines.insert(line.to_owned());
     }
     let mut lines: Vec<String> = lines.into_iter().collect();
-    if recovering.1 > 0 {
-        let (incomplete_count, count) = recovering;
+    if range_count > 0 {
         lines.push(format!(
-            "this node may have lost acknowledged writes: {incomplete_count} of {count} key ranges \
-             have yet to be recovered from the other replicas"
+            "this node may have lost acknowledged writes: {incomplete_count} of {range_count} key \
+             ranges have yet to be recovered from the other replicas"
         ));
     }
     if slots > 0 {

@@ -1,8 +1,8 @@
 //! Keyspaces: named sets of keys that can be listed and dropped atomically.
 //!
 //! ```text
-//!   gridkv:keyspaces            the catalog: a line with the number of unswept drops, then one "ID NAME" line each
-//!   gridkv:keyspace:ID:KEY      a key in a keyspace; ID is 16 random hexadecimal digits
+//! gridkv:keyspaces         the catalog: the number of unswept drops, then "ID NAME" lines
+//! gridkv:keyspace:ID:KEY   a key in a keyspace; ID is 16 random hexadecimal digits
 //! ```
 //!
 //! Both are ordinary keys, with the same durability and replication as any other. A drop is a
@@ -201,8 +201,8 @@ impl Handle {
         &self,
         mut change: impl FnMut(&mut Catalog) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let (written_catalog, is_standalone) =
-            (Arc::clone(&self.node().keyspaces.written_catalog), !self.is_replicated());
+        let written_catalog = Arc::clone(&self.node().keyspaces.written_catalog);
+        let is_standalone = !self.is_replicated();
         let mut attempt = move |stored: Option<&[u8]>| {
             let mut catalog =
                 stored.map_or_else(|| last_written(&written_catalog), Catalog::parse)?;
@@ -227,12 +227,16 @@ impl Handle {
         let handle = Self::new(self.node()).at_level(Level::Linearizable);
         let run_sweeps = move |_| async move {
             let count = &handle.node().keyspaces.sweep_count;
+            // If a sweep is running, its task picks up this request and this task exits.
             let mut requested = usize::from(count.fetch_add(1, Ordering::AcqRel) == 0);
             while requested > 0 {
                 match handle.sweep().await {
                     Ok(()) | Err(Error::Closed) => {}
                     Err(error) => {
-                        tracing::warn!(%error, "keyspace sweep failed; it is retried at the next drop or restart");
+                        tracing::warn!(
+                            %error,
+                            "keyspace sweep failed; it is retried at the next drop or restart"
+                        );
                     }
                 }
                 requested = count.fetch_sub(requested, Ordering::AcqRel) - requested;
@@ -246,8 +250,8 @@ impl Handle {
     /// the catalog may start a sweep.
     fn sweep(&self) -> std::pin::Pin<Box<dyn Future<Output = Result<(), Error>> + '_>> {
         Box::pin(async {
-            let (due_count, mut keys) =
-                (self.catalog().await?.unswept_count, self.keys().prefix(KEY_PREFIX));
+            let due_count = self.catalog().await?.unswept_count;
+            let mut keys = self.keys().prefix(KEY_PREFIX);
             loop {
                 let mut batch_keys = Vec::new();
                 while batch_keys.len() < SWEEP_BATCH
@@ -315,9 +319,9 @@ impl Keyspace {
         if let Some(prefix) = stored.and_then(|catalog| catalog.prefix_of(&self.name)) {
             return Ok(prefix);
         }
-        let (name, id) = (Arc::clone(&self.name), u128::from_le_bytes(random_secret()) as u64);
+        let name = Arc::clone(&self.name);
         // `random_secret` may be predictable early during boot.
-        let id = id ^ fastrand::u64(..);
+        let id = u128::from_le_bytes(random_secret()) as u64 ^ fastrand::u64(..);
         self.handle.change_catalog(move |catalog| catalog.add(&name, id)).await
     }
 

@@ -8,6 +8,7 @@ use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_lite::FutureExt as _;
@@ -15,6 +16,7 @@ use gridkv_cluster::{Token, Version};
 use gridkv_core::error::{Error, Outcome};
 use gridkv_core::job::Access;
 use gridkv_core::shard::{Current, Expiry, SetOptions, SetOutcome, Shard, Update, Versioned};
+use gridkv_core::shards::Shards;
 use gridkv_core::wait::{Done, DurablePoint};
 
 use crate::api::closure;
@@ -30,6 +32,7 @@ pub(crate) type Service = Arc<dyn Fn(Local) -> Pin<Box<dyn Future<Output = ()>>>
 ///
 /// Calls for this core's keys need no cross-thread hop, so a read from memory costs one table
 /// lookup. Calls for other keys, and for all keys in a cluster, behave like those of a [`Handle`].
+/// Each method returns the same errors as its counterpart there.
 ///
 /// While tasks wait for each other, timers or sockets, the core serves clients and other cores.
 /// While a task runs, the core serves nothing else, so a task that runs for more than a few hundred
@@ -90,7 +93,7 @@ impl Local {
         JoinHandle { receiver }
     }
 
-    /// Sleeps for `time` while the core does other work.
+    /// Sleeps for `duration` while the core does other work.
     ///
     /// # Panics
     ///
@@ -143,10 +146,6 @@ impl Local {
     /// Writes multiple keys of a shard atomically, like [`Handle::transaction`]. It needs no hop if
     /// this core owns the keys and the values that `work` reads are in memory. Otherwise `work` is
     /// rerun through the core's mailbox.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::transaction`].
     pub async fn transaction<T: Send + 'static, E: From<Error> + Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -161,10 +160,6 @@ impl Local {
     }
 
     /// Updates the value of a key atomically. See [`Handle::update`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::update`].
     pub async fn update<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -174,10 +169,6 @@ impl Local {
     }
 
     /// Updates the value and expiry of a key atomically. See [`Handle::update_with`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::update`].
     pub async fn update_with<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -193,52 +184,31 @@ impl Local {
     ///
     /// [`Error::NotDurable`] if a write-ahead log has failed, and the errors of [`Handle::get`].
     pub async fn sync(&self) -> Result<(), Error> {
-        let hold_all = |shards: &mut gridkv_core::shards::Shards| {
-            shards.iter_mut().for_each(Shard::hold_all);
-        };
+        let hold_all = |shards: &mut Shards| shards.iter_mut().for_each(Shard::hold_all);
         self.handle.on_shards(self.core(), hold_all).await
     }
 
     /// Returns the value of `key`. See [`Handle::get`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get`].
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
         let get = |shard: &mut Shard, key: &[u8]| Ok(shard.get(key)?.map(<[u8]>::to_vec));
         self.apply(Access::Read, key.as_ref(), get).await
     }
 
     /// Returns the value of `key` with its version. See [`Handle::get_versioned`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get`].
     pub async fn get_versioned(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
-        let get = |shard: &mut Shard, key: &[u8]| shard.get_versioned(key);
-        self.apply(Access::Read, key.as_ref(), get).await
+        self.apply(Access::Read, key.as_ref(), Shard::get_versioned).await
     }
 
     /// Sets `key` to a value that does not expire: see [`Handle::set`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn set(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<(), Error> {
         let (key, value) = (key.as_ref(), value.as_ref());
-        if let Some(result) =
-            self.try_locally(Access::Write, key, |shard| shard.set(key, value)).await
-        {
-            return result;
+        match self.try_locally(Access::Write, key, |shard| shard.set(key, value)).await {
+            Some(result) => result,
+            None => self.handle.set(key, value).await,
         }
-        self.handle.set(key, value).await
     }
 
     /// Sets `key` conditionally, with an expiry. See [`Handle::set_with`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn set_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -247,37 +217,23 @@ impl Local {
     ) -> Result<SetOutcome, Error> {
         let (key, value) = (key.as_ref(), value.as_ref());
         let set = |shard: &mut Shard| shard.set_with(key, value, &options);
-        if let Some(result) = self.try_locally(Access::Write, key, set).await {
-            return result;
+        match self.try_locally(Access::Write, key, set).await {
+            Some(result) => result,
+            None => self.handle.set_with(key, value, options).await,
         }
-        self.handle.set_with(key, value, options).await
     }
 
     /// Deletes `key`: see [`Handle::delete`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::delete`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let delete = |shard: &mut Shard, key: &[u8]| shard.delete(key);
-        self.apply(Access::Write, key.as_ref(), delete).await
+        self.apply(Access::Write, key.as_ref(), Shard::delete).await
     }
 
     /// Deletes `key` and returns its value: see [`Handle::take`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn take(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        let take = |shard: &mut Shard, key: &[u8]| shard.take(key);
-        self.apply(Access::Write, key.as_ref(), take).await
+        self.apply(Access::Write, key.as_ref(), Shard::take).await
     }
 
     /// Deletes `key` if its version is still the same: see [`Handle::compare_and_delete`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn compare_and_delete(
         &self,
         key: impl AsRef<[u8]>,
@@ -288,49 +244,30 @@ impl Local {
     }
 
     /// Appends to the value of `key`: see [`Handle::append`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn append(
         &self,
         key: impl AsRef<[u8]>,
         suffix: impl AsRef<[u8]>,
     ) -> Result<usize, Error> {
         let (key, suffix) = (key.as_ref(), suffix.as_ref());
-        if let Some(result) =
-            self.try_locally(Access::Write, key, |shard| shard.append(key, suffix)).await
-        {
-            return result;
+        match self.try_locally(Access::Write, key, |shard| shard.append(key, suffix)).await {
+            Some(result) => result,
+            None => self.handle.append(key, suffix).await,
         }
-        self.handle.append(key, suffix).await
     }
 
     /// Returns true if `key` exists. See [`Handle::exists`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get`].
     pub async fn exists(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let exists = |shard: &mut Shard, key: &[u8]| shard.exists(key);
-        self.apply(Access::Read, key.as_ref(), exists).await
+        self.apply(Access::Read, key.as_ref(), Shard::exists).await
     }
 
     /// Adds `delta` to the integer at `key`. See [`Handle::increment`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::increment`].
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         let add = move |shard: &mut Shard, key: &[u8]| shard.increment(key, delta);
         self.apply(Access::Write, key.as_ref(), add).await
     }
 
     /// Sets or removes the expiry of `key`: see [`Handle::expire`].
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn expire(&self, key: impl AsRef<[u8]>, expiry: Expiry) -> Result<bool, Error> {
         let expire = move |shard: &mut Shard, key: &[u8]| shard.expire(key, expiry);
         self.apply(Access::Write, key.as_ref(), expire).await
@@ -415,11 +352,7 @@ pub struct JoinHandle<T> {
 impl<T> Future for JoinHandle<T> {
     type Output = Result<T, Error>;
 
-    fn poll(
-        mut self: Pin<&mut Self>,
-        context: &mut std::task::Context<'_>,
-    ) -> std::task::Poll<Self::Output> {
-        let receiver = Pin::new(&mut self.receiver).poll(context);
-        receiver.map(|result| result.unwrap_or(Err(Error::Interrupted)))
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.receiver).poll(context).map(|it| it.unwrap_or(Err(Error::Interrupted)))
     }
 }

@@ -28,9 +28,9 @@ use crate::runtime::host::Hosted;
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let mut core = gridkv::Engine::builder().cores(1).storage("memory").open_local()?;
 /// let local = core.local().clone();
-/// local.with("visits", |shard| shard.increment(b"visits", 1))??;
-/// let count = local.with("visits", |shard| shard.get(b"visits").map(|it| it.map(<[u8]>::to_vec)))??;
-/// assert_eq!(count.as_deref(), Some(&b"1"[..]));
+/// let visits = local.with("visits", |shard| shard.increment(b"visits", 1))??;
+/// assert_eq!(visits, 1);
+/// assert!(local.with("visits", |shard| shard.exists(b"visits"))??);
 /// core.poll()?;                                        // serves other users of the store
 /// core.block_on(local.set("name", "Ada"))?;            // returns once the write is durable
 /// # drop(local);
@@ -108,6 +108,7 @@ impl LocalCore {
     fn stop(&mut self) -> Result<(), ShutdownError> {
         self.local = None;
         let Some(engine) = self.engine.take() else { return Ok(()) };
+        // `Engine::shutdown` waits for every core, so this thread must keep driving its own.
         std::thread::scope(|scope| {
             let stop = scope.spawn(move || engine.shutdown());
             self.hosted.finish();

@@ -65,7 +65,8 @@ impl Inbox {
 
 impl Listener for Inbox {
     fn on_message(&self, channel: &[u8], payload: &[u8]) {
-        let (Topic { kind, name }, mut steps) = (&self.topic, MATCH_STEPS_MAX);
+        let Topic { kind, name } = &self.topic;
+        let mut steps = MATCH_STEPS_MAX;
         if *kind == TopicKind::Pattern
             && glob::matches_within(name, channel, &mut steps) != Some(true)
         {
@@ -127,22 +128,17 @@ impl Handle {
     ) -> Result<usize, Error> {
         let (channel, payload) = (channel.as_ref().to_vec(), payload.into());
         check_name(&channel)?;
-        if payload.len() > self.node().config.max_value {
-            return Err(Error::ValueTooLarge {
-                bytes: payload.len(),
-                max_bytes: self.node().config.max_value,
-            });
+        let max_bytes = self.node().config.max_value;
+        if payload.len() > max_bytes {
+            return Err(Error::ValueTooLarge { bytes: payload.len(), max_bytes });
         }
         let core = self.node().layout.core_of(self.token_of(&channel));
-        let (sender, reply) = oneshot::async_channel();
+        let (sender, receiver) = oneshot::async_channel();
         let publish = move |state: &mut CoreState| {
             let routing = &mut state.routing;
-            let count = routing.router.publish(
-                &mut Publisher::default(),
-                TopicKind::Channel,
-                &channel,
-                &payload,
-            );
+            let mut publisher = Publisher::default();
+            let count =
+                routing.router.publish(&mut publisher, TopicKind::Channel, &channel, &payload);
             // The receiver may have been dropped.
             let reply = move |_: &mut CoreState| _ = sender.send(count);
             if routing.router.is_congested() {
@@ -152,7 +148,7 @@ impl Handle {
             }
         };
         self.post(core, mailbox::Message::Call(Box::new(publish))).await?;
-        self.wait_for(reply).await.map_err(|_| Error::Interrupted)
+        self.wait_for(receiver).await
     }
 
     /// Subscribes to the messages published on a channel after this call. See [`Handle::publish`].
@@ -227,7 +223,7 @@ impl Subscription {
         queue.messages.pop_front().inspect(|message| queue.bytes -= message.bytes())
     }
 
-    /// Blocks until the next message. Returns `None` after `limit` or when the stream has ended.
+    /// Blocks until the next message. Returns `None` after `timeout` or when the stream has ended.
     /// Must not be called on a core.
     pub fn next_within(&mut self, limit: Duration) -> Option<Message> {
         block_within(limit, self.next()).flatten()
@@ -272,10 +268,7 @@ impl Stream for Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.handle
-            .node()
-            .pubsub
-            .directory
-            .remove(&self.inbox.topic, &Subscriber::Listener(self.inbox.clone()));
+        let subscriber = Subscriber::Listener(self.inbox.clone());
+        self.handle.node().pubsub.directory.remove(&self.inbox.topic, &subscriber);
     }
 }

@@ -54,11 +54,10 @@ impl Handle {
         let mut candidate = self.on_core(0, |state: &mut CoreState| state.settings.clone()).await?;
         for (index, (name, value)) in changes.iter().enumerate() {
             let reject = |reason| ChangeError::Refused(index, reason);
-            candidate
-                .parse(name, value)
-                .map_err(|expected| reject(expected.unwrap_or_default()))?;
-            rejection_reason(&self.node().config, &candidate)
-                .map_or(Ok(()), |reason| Err(reject(reason)))?;
+            candidate.parse(name, value).map_err(|it| reject(it.to_string()))?;
+            if let Some(reason) = rejection_reason(&self.node().config, &candidate) {
+                return Err(reject(reason));
+            }
         }
         let names: Vec<&str> = changes.iter().map(|(name, _)| *name).collect();
         let reconfigured = self.node().plugin.reconfigure(self, &names, &candidate).await;
@@ -150,9 +149,7 @@ fn rejection_reason(started_with: &Config, requested: &Config) -> Option<String>
     // A store syncs at the interval that it was opened with, and more often only on request.
     let is_possible = match (started_with.durability, requested.durability) {
         (Durability::Commit, _) | (_, Durability::Commit | Durability::None) => true,
-        (Durability::Interval(initial_interval), Durability::Interval(requested_interval)) => {
-            initial_interval <= requested_interval
-        }
+        (Durability::Interval(old), Durability::Interval(new)) => old <= new,
         (Durability::None, Durability::Interval(_)) => false,
     };
     let started_with = started_with.text("durability").unwrap_or_default();
@@ -169,18 +166,16 @@ fn apply(state: &mut CoreState, changes: &NewValues) {
     for (name, value) in changes {
         settings.set(name, value).expect("the value was already validated");
     }
-    let (limit, eviction, durability) =
-        (settings.max_memory, settings.eviction, settings.durability);
     if let Some(replication) = &mut state.core.replication {
-        replication.set_trace_sample(state.settings.cluster.trace_sample);
+        replication.set_trace_sample(settings.cluster.trace_sample);
     }
-    state.recorder.stalls.spike_min.set(state.settings.latency_threshold);
+    state.recorder.stalls.spike_min.set(settings.latency_threshold);
     for shard in state.core.shards.iter_mut() {
-        shard.set_durability(durability);
+        shard.set_durability(settings.durability);
     }
     if changes.iter().any(|(name, _)| ["max_memory", "eviction"].contains(name)) {
         for shard in state.core.shards.iter_mut() {
-            shard.set_memory_limit(limit, eviction);
+            shard.set_memory_limit(settings.max_memory, settings.eviction);
         }
     }
 }
@@ -189,13 +184,12 @@ fn apply(state: &mut CoreState, changes: &NewValues) {
 mod tests {
     use super::*;
 
-    /// Reloading applies the run-time options and reports the others.
     #[test]
     fn reload_applies_the_changeable_options() {
         let engine = Engine::builder().cores(1).storage("memory").open().unwrap();
-        let mut config =
-            block_on(engine.handle().on_core(0, |state: &mut CoreState| state.settings.clone()))
-                .unwrap();
+        let settings = |state: &mut CoreState| state.settings.clone();
+        let current = || block_on(engine.handle().on_core(0, settings)).unwrap();
+        let mut config = current();
         assert_eq!(engine.reload(&config), Ok(ReloadReport::default()));
         config.set("max_memory", "64MiB").unwrap();
         config.set("log", "debug").unwrap();
@@ -204,9 +198,7 @@ mod tests {
         assert_eq!(report.changed, ["max_memory", "log"]);
         assert_eq!(report.needs_restart, ["idle"]);
         assert_eq!(engine.log_filter(), "debug");
-        let current =
-            block_on(engine.handle().on_core(0, |state: &mut CoreState| state.settings.max_memory));
-        assert_eq!(current, Ok(Some(64 << 20)));
+        assert_eq!(current().max_memory, Some(64 << 20));
         engine.shutdown().unwrap();
     }
 }

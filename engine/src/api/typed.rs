@@ -172,6 +172,7 @@ impl<K: Codec, V: Codec> TypedEntries<K, V> {
     /// continues with the next key.
     pub async fn next(&mut self) -> Result<Option<(K, V)>, Error> {
         let Some((key, value)) = self.entries.next().await? else { return Ok(None) };
+        // The guards provide the alignment that `Codec::decode` promises.
         let key = decode(&ValueGuard::from(&key[self.prefix_len..]))?;
         Ok(Some((key, decode(&ValueGuard::from(&value[..]))?)))
     }

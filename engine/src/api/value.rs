@@ -24,6 +24,7 @@ impl ValueGuard {
     #[inline]
     fn with_len(len: usize) -> Self {
         let mut buffer = SPARE.try_with(Cell::take).ok().flatten().unwrap_or_default();
+        // The read index copies whole 8-byte words, and an unallocated buffer is not aligned.
         let bytes = len.max(1).next_multiple_of(8);
         if buffer.len() < bytes {
             buffer.resize(bytes, 0);
@@ -31,7 +32,8 @@ impl ValueGuard {
         Self { buffer, len }
     }
 
-    /// Copies the value of a hit into a guard, like [`Hit::value`].
+    /// Copies the value of a hit, like [`Hit::value`]. Returns `None` if a concurrent write
+    /// invalidated the copy, and `Some(None)` if the key does not exist.
     #[inline]
     pub(crate) fn of_hit(hit: &Hit<'_>) -> Option<Option<Self>> {
         let Some(len) = hit.value_len() else { return Some(None) };

@@ -1,8 +1,8 @@
 //! Snapshots of a running node.
 //!
 //! ```text
-//!   cores   pin ---> pass the cut ---> roll, durable ---------------------> unpin
-//!   thread      cut           waits            links, SNAPSHOT, rename
+//!   cores   pin ---> advance clocks ---> roll WAL, sync ---------------------> unpin
+//!   thread      choose cut, wait                     link, SNAPSHOT, rename
 //! ```
 //!
 //! A dedicated thread coordinates the snapshot. The cores run short steps on its behalf and keep
@@ -56,6 +56,9 @@ use crate::runtime::node::Node;
 use crate::runtime::plugin::Cluster;
 use crate::runtime::state::CoreState;
 
+/// Polling interval while waiting for the wall clock to pass the cut.
+const CUT_POLL_INTERVAL: Duration = Duration::from_micros(200);
+
 /// Maximum wait for the wall clock, which passes the cut within a millisecond unless it was set
 /// back.
 const WALL_CLOCK_WAIT_MAX: Duration = Duration::from_millis(20);
@@ -93,7 +96,8 @@ pub struct SnapshotInfo {
 pub enum SnapshotError {
     /// The storage backend has no files that can be preserved with hard links.
     #[error(
-        "snapshots require on-disk storage with a log, such as `file`: this node's `storage` is {storage}"
+        "snapshots require on-disk storage with a log, such as `file`: this node's `storage` is \
+         {storage}"
     )]
     NotOnDisk {
         /// The configured storage backend.
@@ -152,11 +156,13 @@ pub(crate) struct SnapshotMetrics {
     pub(crate) record_count: u64,
 }
 
+/// The directory of this node's part of a cluster-wide snapshot, or an error message.
+type PartResult = Result<String, String>;
+
 struct SnapshotState {
     metrics: SnapshotMetrics,
-    /// The name of the latest cluster-wide snapshot that this node took part in and, once this
-    /// node's part has completed, its directory or error message.
-    part: Option<(String, Option<Result<String, String>>)>,
+    /// The name of the latest cluster-wide snapshot that this node took part in, and its result.
+    part: Option<(String, Option<PartResult>)>,
     thread: Option<JoinHandle<()>>,
     /// The time at which the next scheduled snapshot is due.
     due_at: Option<Instant>,
@@ -169,7 +175,6 @@ struct SnapshotState {
     requester: Option<JoinHandle<()>>,
 }
 
-/// Receives the result of a snapshot.
 type ResultReceiver = oneshot::AsyncReceiver<Result<SnapshotInfo, SnapshotError>>;
 
 impl Snapshots {
@@ -182,11 +187,9 @@ impl Snapshots {
     ) -> Result<Self, OpenError> {
         let interval = config.snapshot_every;
         let latest = data.and_then(|data| data.directory().snapshots_of(SCHEDULED).pop());
-        let age = latest.and_then(|(_, modified_at)| modified_at.elapsed().ok());
-        let remaining =
-            interval.map(|interval| age.map_or(interval, |age| interval.saturating_sub(age)));
-        let due_at =
-            remaining.filter(|_| data.is_some()).map(|remaining| Instant::now() + remaining);
+        let age =
+            latest.and_then(|(_, modified_at)| modified_at.elapsed().ok()).unwrap_or_default();
+        let due_at = data.and(interval).map(|it| Instant::now() + it.saturating_sub(age));
         let metrics = SnapshotMetrics {
             started_at: None,
             saved_at: started_at,
@@ -273,7 +276,6 @@ impl Snapshots {
         self.uploader.as_ref().map(Uploader::metrics)
     }
 
-    /// Returns a description of the current upload problem, if any.
     pub(crate) fn upload_problem(&self) -> Option<String> {
         self.uploads()?.describe_problem()
     }
@@ -297,12 +299,12 @@ impl Snapshots {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the result of the current snapshot.
+    /// Records the end of a snapshot. On success, `result` is its creation time and record count.
     fn record_result(
         &self,
         took: Duration,
         result: Option<(WallTime, u64)>,
-        part: Option<Result<String, String>>,
+        part: Option<PartResult>,
     ) {
         let mut state = self.state();
         if let (Some((_, outcome)), Some(_)) = (&mut state.part, &part) {
@@ -334,7 +336,7 @@ impl Snapshots {
 
     /// Returns the result of this node's part of the named cluster-wide snapshot, or `None` while
     /// it is in progress.
-    pub(crate) fn outcome_of(&self, name: &str) -> Option<Result<String, String>> {
+    pub(crate) fn outcome_of(&self, name: &str) -> Option<PartResult> {
         match &self.state().part {
             Some((part_name, outcome)) if part_name == name => outcome.clone(),
             _ => Some(Err("the node has since restarted or started another snapshot".to_owned())),
@@ -374,9 +376,7 @@ pub(crate) fn start(
     cut: Option<Timestamp>,
 ) -> Result<ResultReceiver, SnapshotError> {
     let snapshots = &handle.node().snapshots;
-    let Some(data) = snapshots.data.upgrade() else {
-        return Err(not_on_disk(handle));
-    };
+    let data = snapshots.data.upgrade().ok_or_else(|| not_on_disk(handle))?;
     let created_at = wall_time();
     let name = match name {
         Some(name) => SnapshotName::new(name)?,
@@ -397,14 +397,8 @@ pub(crate) fn start(
         state.cluster_wide_count += 1;
         state.due_at = handle.node().config.snapshot_every.map(|interval| started_at + interval);
     }
-    let coordinator = Coordinator {
-        handle: Handle::for_command(handle.node()),
-        data,
-        name,
-        cut,
-        created_at,
-        started_at,
-    };
+    let handle = Handle::for_command(handle.node());
+    let coordinator = Coordinator { handle, data, name, cut, created_at, started_at };
     let run = move || {
         let result = coordinator.run();
         // The directory is released before the result is sent.
@@ -433,6 +427,7 @@ struct Coordinator {
     handle: Handle,
     data: Arc<Data>,
     name: SnapshotName,
+    /// The agreed cut of a cluster-wide snapshot; `None` for a local one.
     cut: Option<Timestamp>,
     created_at: WallTime,
     started_at: Instant,
@@ -553,15 +548,14 @@ impl Coordinator {
         };
         let wait_started_at = Instant::now();
         while wall_time() <= wait_until && wait_started_at.elapsed() < limit {
-            std::thread::sleep(Duration::from_micros(200));
+            std::thread::sleep(CUT_POLL_INTERVAL);
         }
         let pass = move |state: &mut CoreState| state.core.pass(cut);
         block_on(self.handle.on_all_cores(pass))?;
         let (mut files, mut record_count) = (Vec::new(), 0);
         for core in 0..self.handle.node().layout.core_count {
             let rolled = block_on(self.handle.retry_on(core, roll_logs()))?;
-            let rolled_files = rolled.files.ok_or_else(|| not_on_disk(&self.handle))?;
-            files.extend(rolled_files);
+            files.extend(rolled.files.ok_or_else(|| not_on_disk(&self.handle))?);
             record_count += rolled.record_count;
         }
         let created_ms = self.created_at.as_millis();
@@ -640,7 +634,6 @@ impl Drop for Pins<'_> {
 mod tests {
     use super::*;
 
-    /// The default name is valid and shows the time.
     #[test]
     fn default_snapshot_name_shows_its_time() {
         let name = timestamp_name(WallTime::from_millis(1_795_305_600_123));

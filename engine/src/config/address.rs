@@ -5,9 +5,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::text::{Parsed, address, expected};
+use super::text::{Parsed, address, expected, join};
 
-/// The prefix of a Unix-domain socket path.
 const UNIX: &str = "unix:";
 
 /// An address that clients connect to, or the address of a client.
@@ -67,15 +66,14 @@ fn one_address(text: &str) -> Parsed<ClientAddress> {
     match text.strip_prefix(UNIX) {
         Some("") => expected("expected a path, as in unix:/run/gridkv.sock"),
         Some(path) => Ok(ClientAddress::Unix(Path::new(path).into())),
-        None => address(text)?.map_or_else(
-            || expected("expected either addresses or off, not both"),
-            |address| Ok(ClientAddress::Tcp(address)),
-        ),
+        None => match address(text)? {
+            Some(address) => Ok(ClientAddress::Tcp(address)),
+            None => expected("expected either addresses or off, not both"),
+        },
     }
 }
 
 /// Formats addresses so that [`addresses`] can parse them back.
 pub(super) fn text_of(addresses: &[ClientAddress]) -> String {
-    let texts: Vec<String> = addresses.iter().map(ClientAddress::to_string).collect();
-    if texts.is_empty() { "off".to_owned() } else { texts.join(",") }
+    if addresses.is_empty() { "off".to_owned() } else { join(addresses.iter()) }
 }

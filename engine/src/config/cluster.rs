@@ -7,7 +7,8 @@ use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::wire::{VERSION, VERSION_MIN};
 
 use super::text::{
-    Parsed, address, duration, endpoint, expected, flag, keyword_or, number, one_of, size,
+    OptionError, Parsed, address, endpoint, expected, flag, format_duration, format_size, join,
+    keyword_or, name_of, number, one_of, or_keyword, positive_duration, size,
 };
 
 /// How nodes authenticate each other.
@@ -24,6 +25,16 @@ pub enum ClusterSecurity {
     /// encrypted.
     Tls,
 }
+
+const SECURITY_MODES: [(&str, ClusterSecurity); 4] = [
+    ("auto", ClusterSecurity::Auto),
+    ("off", ClusterSecurity::Off),
+    ("sign", ClusterSecurity::Sign),
+    ("tls", ClusterSecurity::Tls),
+];
+
+/// Maximum replication factor.
+const REPLICAS_MAX: u8 = 16;
 
 /// The cluster options, validated.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,6 +125,7 @@ pub struct ClusterConfig {
 }
 
 impl ClusterConfig {
+    /// Returns invalid values, which `Config::default` overwrites with those of `OPTIONS`.
     pub(super) const fn empty() -> Self {
         Self {
             address: None,
@@ -156,8 +168,9 @@ impl ClusterConfig {
         }
     }
 
-    /// Sets one option from its text. Returns `Err(None)` for an unknown name.
+    /// Sets one option from its text.
     pub(super) fn set(&mut self, name: &str, text: &str) -> Parsed<()> {
+        let quorum = || keyword_or(text, "majority", |it| number(it, 1, REPLICAS_MAX));
         match name {
             "cluster" => self.address = cluster_address(text)?,
             "cluster_announce" => self.announce = keyword_or(text, "auto", endpoint)?,
@@ -166,15 +179,11 @@ impl ClusterConfig {
             "cluster_name" => self.name = short_name(text)?,
             "node_id" => self.node_name = short_name(text)?,
             "zone" => self.zone = short_name(text)?,
-            "replicas" => self.replica_count = number(text, 1, 16)?,
-            "min_copies" => self.copies_min = keyword_or(text, "majority", |it| number(it, 1, 16))?,
+            "replicas" => self.replica_count = number(text, 1, REPLICAS_MAX)?,
+            "min_copies" => self.copies_min = quorum()?,
             "multi" => self.is_multi_strict = one_of(text, &[("any", false), ("strict", true)])?,
-            "write_quorum" => {
-                self.write_quorum = keyword_or(text, "majority", |it| number(it, 1, 16))?;
-            }
-            "read_quorum" => {
-                self.read_quorum = keyword_or(text, "majority", |it| number(it, 1, 16))?;
-            }
+            "write_quorum" => self.write_quorum = quorum()?,
+            "read_quorum" => self.read_quorum = quorum()?,
             "virtual_nodes" => self.virtual_nodes = number(text, 1, 4_096)?,
             "request_timeout" => self.request_timeout = positive_duration(text)?,
             "max_clock_drift" => self.clock_drift_max = positive_duration(text)?,
@@ -187,61 +196,38 @@ impl ClusterConfig {
             "move_rate" => {
                 self.move_rate = keyword_or(text, "off", |it| size(it, 64 << 10, 1 << 40))?;
             }
-            "trace_sample" => {
-                self.trace_sample = if text == "off" { 0 } else { number(text, 1, u64::MAX)? };
-            }
+            "trace_sample" if text == "off" => self.trace_sample = 0,
+            "trace_sample" => self.trace_sample = number(text, 1, u64::MAX)?,
             "otlp" if text == "off" => self.otlp = String::new(),
             "otlp" => self.otlp = collector(text)?,
             "evict_after" => self.evict_after = keyword_or(text, "off", positive_duration)?,
             "max_absence" => self.absence_max = positive_duration(text)?,
             "forget_after" => self.forget_after = positive_duration(text)?,
             "replace" => self.replaces = short_name(text)?,
-            "protocol" => {
-                let latest = |it: &str| number(it, VERSION_MIN, VERSION);
-                self.protocol = if text == "latest" { VERSION } else { latest(text)? };
-            }
+            "protocol" if text == "latest" => self.protocol = VERSION,
+            "protocol" => self.protocol = number(text, VERSION_MIN, VERSION)?,
             "transport" if text.is_empty() => return expected("expected a name, such as tcp"),
             "transport" => self.transport = text.to_owned(),
             "connect_timeout" => self.connect_timeout = positive_duration(text)?,
             "peer_timeout" => self.peer_timeout = positive_duration(text)?,
             "keepalive" => self.keepalive = positive_duration(text)?,
-            "cluster_security" => {
-                let choices = [
-                    ("auto", ClusterSecurity::Auto),
-                    ("off", ClusterSecurity::Off),
-                    ("sign", ClusterSecurity::Sign),
-                    ("tls", ClusterSecurity::Tls),
-                ];
-                self.security = one_of(text, &choices)?;
-            }
+            "cluster_security" => self.security = one_of(text, &SECURITY_MODES)?,
             "cluster_secret" => text.clone_into(&mut self.secret),
-            "trusted_keys" => {
-                self.trusted_keys = list(text).map(key).collect::<Parsed<Vec<_>>>()?;
-            }
-            "cluster_key" => {
-                self.cluster_key = if text.is_empty() { String::new() } else { key(text)? };
-            }
-            _ => return Err(None),
+            "trusted_keys" => self.trusted_keys = list(text).map(key).collect::<Parsed<_>>()?,
+            "cluster_key" if text.is_empty() => self.cluster_key.clear(),
+            "cluster_key" => self.cluster_key = key(text)?,
+            _ => return Err(OptionError::Unknown),
         }
         Ok(())
     }
 
     /// Returns an option's value as text.
     pub(super) fn text(&self, name: &str) -> Option<String> {
-        let time = |time: Duration| humantime::format_duration(time).to_string();
-        let bytes =
-            |bytes: u64| bytesize::ByteSize::b(bytes).display().iec().to_string().replace(' ', "");
-        let quorum = |count: Option<u8>| {
-            count.map_or_else(|| "majority".to_owned(), |count| count.to_string())
-        };
+        let quorum = |count: Option<u8>| or_keyword(count, "majority");
         Some(match name {
-            "cluster" => {
-                self.address.map_or_else(|| "off".to_owned(), |address| address.to_string())
-            }
-            "cluster_announce" => {
-                self.announce.as_ref().map_or_else(|| "auto".to_owned(), Endpoint::to_string)
-            }
-            "join" => super::text::join(self.join.iter()),
+            "cluster" => or_keyword(self.address, "off"),
+            "cluster_announce" => or_keyword(self.announce.as_ref(), "auto"),
+            "join" => join(self.join.iter()),
             "bootstrap" => self.bootstrap.to_string(),
             "cluster_name" => self.name.clone(),
             "node_id" => self.node_name.clone(),
@@ -252,44 +238,38 @@ impl ClusterConfig {
             "write_quorum" => quorum(self.write_quorum),
             "read_quorum" => quorum(self.read_quorum),
             "virtual_nodes" => self.virtual_nodes.to_string(),
-            "request_timeout" => time(self.request_timeout),
-            "max_clock_drift" => time(self.clock_drift_max),
+            "request_timeout" => format_duration(self.request_timeout),
+            "max_clock_drift" => format_duration(self.clock_drift_max),
             "read_leases" => self.has_read_leases.to_string(),
-            "sync_log" => bytes(self.sync_log_bytes as u64),
-            "move_rate" => self.move_rate.map_or_else(|| "off".to_owned(), bytes),
+            "sync_log" => format_size(self.sync_log_bytes as u64),
+            "move_rate" => or_keyword(self.move_rate.map(format_size), "off"),
             "trace_sample" if self.trace_sample == 0 => "off".to_owned(),
             "trace_sample" => self.trace_sample.to_string(),
             "otlp" if self.otlp.is_empty() => "off".to_owned(),
             "otlp" => self.otlp.clone(),
-            "probe_interval" => time(self.probe_interval),
-            "probe_timeout" => time(self.probe_timeout),
-            "exchange_interval" => time(self.exchange_interval),
-            "repair_interval" => time(self.repair_interval),
-            "evict_after" => self.evict_after.map_or_else(|| "off".to_owned(), time),
-            "max_absence" => time(self.absence_max),
-            "forget_after" => time(self.forget_after),
+            "probe_interval" => format_duration(self.probe_interval),
+            "probe_timeout" => format_duration(self.probe_timeout),
+            "exchange_interval" => format_duration(self.exchange_interval),
+            "repair_interval" => format_duration(self.repair_interval),
+            "evict_after" => or_keyword(self.evict_after.map(format_duration), "off"),
+            "max_absence" => format_duration(self.absence_max),
+            "forget_after" => format_duration(self.forget_after),
             "replace" => self.replaces.clone(),
             "protocol" if self.protocol == VERSION => "latest".to_owned(),
             "protocol" => self.protocol.to_string(),
             "transport" => self.transport.clone(),
-            "connect_timeout" => time(self.connect_timeout),
-            "peer_timeout" => time(self.peer_timeout),
-            "keepalive" => time(self.keepalive),
-            "cluster_security" => match self.security {
-                ClusterSecurity::Auto => "auto".to_owned(),
-                ClusterSecurity::Off => "off".to_owned(),
-                ClusterSecurity::Sign => "sign".to_owned(),
-                ClusterSecurity::Tls => "tls".to_owned(),
-            },
+            "connect_timeout" => format_duration(self.connect_timeout),
+            "peer_timeout" => format_duration(self.peer_timeout),
+            "keepalive" => format_duration(self.keepalive),
+            "cluster_security" => name_of(self.security, &SECURITY_MODES)?,
             "cluster_secret" => self.secret.clone(),
-            "trusted_keys" => super::text::join(self.trusted_keys.iter()),
+            "trusted_keys" => join(self.trusted_keys.iter()),
             "cluster_key" => self.cluster_key.clone(),
             _ => return None,
         })
     }
 }
 
-/// Parses the URL of a trace collector.
 fn collector(text: &str) -> Parsed<String> {
     if !cfg!(feature = "otlp") {
         return expected("expected off, because gridkv was built without the otlp feature");
@@ -303,8 +283,7 @@ fn collector(text: &str) -> Parsed<String> {
 /// Parses the cluster address. Port 0 is rejected, because the address is advertised to other
 /// nodes.
 fn cluster_address(text: &str) -> Parsed<Option<SocketAddr>> {
-    let parsed = address(text)?;
-    match parsed {
+    match address(text)? {
         Some(address) if address.port() == 0 => expected(
             "expected the address at which other nodes reach this one, such as 10.0.0.1:7380",
         ),
@@ -322,13 +301,6 @@ fn short_name(text: &str) -> Parsed<String> {
         Ok(text.to_owned())
     } else {
         expected("expected at most 64 printable ASCII characters, without spaces")
-    }
-}
-
-pub(super) fn positive_duration(text: &str) -> Parsed<Duration> {
-    match duration(text)? {
-        Duration::ZERO => expected("expected a duration above zero"),
-        time => Ok(time),
     }
 }
 

@@ -17,7 +17,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bytesize::ByteSize;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_storage::disk::SyncMethod;
 use gridkv_storage::{Durability, Eviction, Retention};
@@ -27,8 +26,9 @@ use self::address::{addresses, text_of};
 pub use self::cluster::{ClusterConfig, ClusterSecurity};
 pub use self::options::{OPTIONS, OptionInfo};
 use self::text::{
-    address, cpu_list, durability, duration, endpoint, eviction, expected, flag, idle, join,
-    keyword_or, number, one_of, permissions, segment, size,
+    OptionError, Parsed, address, cpu_list, durability, duration, endpoint, eviction, expected,
+    flag, format_duration, format_size, idle, join, keyword_or, name_of, number, one_of,
+    or_keyword, permissions, positive_duration, segment, size,
 };
 pub use self::tls::{CertificateUser, ClientCertificates, TlsConfig};
 pub use self::uploads::UploadConfig;
@@ -93,7 +93,11 @@ pub enum LogFormat {
     Json,
 }
 
-const WEEK: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+const LOG_FORMATS: [(&str, LogFormat); 2] =
+    [("human", LogFormat::Human), ("json", LogFormat::Json)];
+
+const SYNC_METHODS: [(&str, SyncMethod); 2] =
+    [("fdatasync", SyncMethod::Fdatasync), ("dsync", SyncMethod::Dsync)];
 
 /// All options, validated. [`Config::default`] has the defaults of the `gridkv` binary.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -206,6 +210,7 @@ pub struct Config {
 
 impl Default for Config {
     fn default() -> Self {
+        // The values of the options are placeholders: their defaults come from `OPTIONS` below.
         let mut config = Self {
             listen: Vec::new(),
             socket_mode: 0,
@@ -219,7 +224,7 @@ impl Default for Config {
             cache: 0,
             segment: 0,
             sync: None,
-            scrub_interval: Some(WEEK),
+            scrub_interval: None,
             max_memory: None,
             eviction: Eviction::Refuse,
             max_value: 0,
@@ -265,11 +270,7 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Records the backend's retention and applies its defaults.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`OpenError`] for a cache without a memory limit.
+    /// Records the backend's retention and applies its defaults. A cache needs a memory limit.
     pub(crate) fn set_retention(&mut self, retention: Retention) -> Result<(), OpenError> {
         self.retention = retention;
         if retention == Retention::Cache {
@@ -351,10 +352,10 @@ impl Config {
         self.set_from(name, text, "Config::set")
     }
 
-    /// Parses and sets one option. The error describes the allowed values, or is `None` for an
-    /// unknown name.
-    pub(crate) fn parse(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
-        let (text, buffer) = (text.trim(), |text: &str| size(text, 64 << 10, 16 << 30));
+    /// Like [`Config::set`], with an error that names neither the option nor its source.
+    pub(crate) fn parse(&mut self, name: &str, text: &str) -> Parsed<()> {
+        let text = text.trim();
+        let buffer = |text: &str| size(text, 64 << 10, 16 << 30);
         match name {
             "listen" => self.listen = addresses(text)?,
             "socket_mode" => self.socket_mode = permissions(text)?,
@@ -379,16 +380,10 @@ impl Config {
             "durability" => self.durability = durability(text)?,
             "cache" => self.cache = size(text, 1 << 20, u64::MAX)?,
             "segment" => self.segment = segment(text)?,
-            "sync" => {
-                let methods = [("fdatasync", SyncMethod::Fdatasync), ("dsync", SyncMethod::Dsync)];
-                self.sync = keyword_or(text, "auto", |text| one_of(text, &methods))?;
-            }
-            "scrub_interval" => {
-                self.scrub_interval = keyword_or(text, "off", cluster::positive_duration)?;
-            }
+            "sync" => self.sync = keyword_or(text, "auto", |text| one_of(text, &SYNC_METHODS))?,
+            "scrub_interval" => self.scrub_interval = keyword_or(text, "off", positive_duration)?,
             "max_memory" => {
-                let min = 1 << 20;
-                self.max_memory = keyword_or(text, "none", |text| size(text, min, u64::MAX))?;
+                self.max_memory = keyword_or(text, "none", |text| size(text, 1 << 20, u64::MAX))?;
             }
             "eviction" => self.eviction = eviction(text)?,
             "max_value" => self.max_value = size(text, 1, 512 << 20)?,
@@ -398,13 +393,14 @@ impl Config {
             "pinned" => self.is_pinned = flag(text)?,
             "runtime" => self.runtime = one_of(text, &RUNTIMES)?,
             "idle" => self.idle = idle(text)?,
-            name => return self.set_client_option(name, text),
+            name => return self.set_service_option(name, text),
         }
         Ok(())
     }
 
-    /// Sets a client-related option, or delegates to the next group.
-    fn set_client_option(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
+    /// Sets a client, logging or snapshot option, or delegates to the group that has `name`.
+    fn set_service_option(&mut self, name: &str, text: &str) -> Parsed<()> {
+        let bytes = |text: &str| keyword_or(text, "off", |text| size(text, 0, u64::MAX));
         match name {
             "max_clients" => self.max_clients = number(text, 1, 10_000_000)?,
             "client_timeout" => self.client_timeout = duration(text)?,
@@ -414,40 +410,22 @@ impl Config {
             "waiting_limit" => self.waiting_limit = size(text, 1 << 20, u64::MAX)?,
             "password" => text.clone_into(&mut self.password),
             "acl_file" => self.acl_file = (!text.is_empty()).then(|| PathBuf::from(text)),
-            "protected_mode" => {
-                self.is_protected = one_of(text, &[("yes", true), ("no", false)])?;
-            }
+            "protected_mode" => self.is_protected = one_of(text, &[("yes", true), ("no", false)])?,
             "admin_auth" => self.admin_auth = keyword_or(text, "auto", flag)?,
             "admin_tls" => self.admin_tls = flag(text)?,
             "debug_commands" => self.debug_commands = flag(text)?,
-            name if name.starts_with("tls_") => return self.tls.set(name, text),
-            name if name.starts_with("snapshot_to") => return self.uploads.set(name, text),
-            "slowlog_threshold" | "slowlog_len" | "large_request" | "large_reply"
-            | "latency_threshold" | "snapshot_every" | "snapshot_keep" | "log" | "log_format" => {
-                return self.set_operations_option(name, text);
-            }
-            name => return self.cluster.set(name, text),
-        }
-        Ok(())
-    }
-
-    /// Sets a logging or snapshot option.
-    fn set_operations_option(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
-        let bytes = |text: &str| keyword_or(text, "off", |text| size(text, 0, u64::MAX));
-        match name {
             "slowlog_threshold" => self.slowlog_threshold = keyword_or(text, "off", duration)?,
             "slowlog_len" => self.slowlog_len = number(text, 0, 1_000_000)?,
             "log" => text.clone_into(&mut self.log),
-            "log_format" => {
-                self.log_format =
-                    one_of(text, &[("human", LogFormat::Human), ("json", LogFormat::Json)])?;
-            }
+            "log_format" => self.log_format = one_of(text, &LOG_FORMATS)?,
             "snapshot_every" => self.snapshot_every = keyword_or(text, "off", duration)?,
             "snapshot_keep" => self.snapshot_keep = number(text, 1, 100_000)?,
             "large_request" => self.large_request = bytes(text)?,
             "large_reply" => self.large_reply = bytes(text)?,
             "latency_threshold" => self.latency_threshold = keyword_or(text, "off", duration)?,
-            _ => return Err(None),
+            name if name.starts_with("tls_") => return self.tls.set(name, text),
+            name if name.starts_with("snapshot_to") => return self.uploads.set(name, text),
+            name => return self.cluster.set(name, text),
         }
         Ok(())
     }
@@ -514,14 +492,14 @@ impl Config {
         source_name: &str,
     ) -> Result<(), ConfigError> {
         let source_name = source_name.to_owned();
-        self.parse(name, text).map_err(|expected| match expected {
-            Some(expected) => ConfigError::Invalid {
+        self.parse(name, text).map_err(|error| match error {
+            OptionError::Invalid(expected) => ConfigError::Invalid {
                 name: name.to_owned(),
                 value: if is_secret(name, text) { "***".to_owned() } else { text.to_owned() },
                 expected,
                 source_name,
             },
-            None => ConfigError::Unknown {
+            OptionError::Unknown => ConfigError::Unknown {
                 name: name.to_owned(),
                 source_name,
                 known: OPTIONS.iter().map(|option| option.name).collect::<Vec<_>>().join(", "),
@@ -532,16 +510,11 @@ impl Config {
     /// Returns an option's value as text that [`Config::set`] parses back to the same value.
     #[must_use]
     pub fn text(&self, name: &str) -> Option<String> {
-        let address = |address: Option<SocketAddr>| {
-            address.map_or_else(|| "off".to_owned(), |address| address.to_string())
-        };
         Some(match name {
             "listen" => text_of(&self.listen),
             "socket_mode" => format!("{:03o}", self.socket_mode),
-            "announce" => {
-                self.announce.as_ref().map_or_else(|| "auto".to_owned(), Endpoint::to_string)
-            }
-            "admin" => address(self.admin),
+            "announce" => or_keyword(self.announce.as_ref(), "auto"),
+            "admin" => or_keyword(self.admin, "off"),
             "cores" => match &self.cores {
                 Cores::All | Cores::Cpus(_) => "all".to_owned(),
                 Cores::Count(count) => count.to_string(),
@@ -550,100 +523,74 @@ impl Config {
                 Cores::Cpus(cpus) => join(cpus.iter()),
                 Cores::All | Cores::Count(_) => "any".to_owned(),
             },
-            "shards" => self.shards.map_or_else(|| "cores".to_owned(), |count| count.to_string()),
+            "shards" => or_keyword(self.shards, "cores"),
             "storage" => self.storage.clone(),
             "data" => self.data.display().to_string(),
             "durability" => match self.durability {
                 Durability::Commit => "commit".to_owned(),
-                Durability::Interval(duration) => format!("interval:{}", time(duration)),
+                Durability::Interval(duration) => format!("interval:{}", format_duration(duration)),
                 Durability::None => "none".to_owned(),
             },
-            "cache" => bytes(self.cache),
-            "segment" => bytes(u64::from(self.segment)),
-            "sync" => match self.sync {
-                None => "auto".to_owned(),
-                Some(SyncMethod::Fdatasync) => "fdatasync".to_owned(),
-                Some(SyncMethod::Dsync) => "dsync".to_owned(),
-            },
-            "scrub_interval" => self.scrub_interval.map_or_else(|| "off".to_owned(), time),
-            "max_memory" => self.max_memory.map_or_else(|| "none".to_owned(), bytes),
+            "cache" => format_size(self.cache),
+            "segment" => format_size(self.segment.into()),
+            "sync" => or_keyword(self.sync.and_then(|it| name_of(it, &SYNC_METHODS)), "auto"),
+            "scrub_interval" => duration_or_off(self.scrub_interval),
+            "max_memory" => or_keyword(self.max_memory.map(format_size), "none"),
             "eviction" => self.eviction.name().trim_start_matches("allkeys-").to_owned(),
-            "max_value" => bytes(self.max_value as u64),
-            "change_log" => {
-                self.change_log.map_or_else(|| "off".to_owned(), |size| bytes(size as u64))
-            }
-            "shared_reads" => {
-                self.shared_reads.map_or_else(|| "off".to_owned(), |size| bytes(size as u64))
-            }
+            "max_value" => format_size(self.max_value as u64),
+            "change_log" => size_or_off(self.change_log),
+            "shared_reads" => size_or_off(self.shared_reads),
             "ordered_index" => self.has_ordered_index.to_string(),
             "pinned" => self.is_pinned.to_string(),
-            "runtime" => RUNTIMES.iter().find(|it| it.1 == self.runtime)?.0.to_owned(),
+            "runtime" => name_of(self.runtime, &RUNTIMES)?,
             "idle" => match self.idle {
                 Idle::Auto => "auto".to_owned(),
                 Idle::Park => "park".to_owned(),
-                Idle::Spin(duration) => format!("spin:{}", time(duration)),
-                Idle::Batch(duration) => format!("batch:{}", time(duration)),
+                Idle::Spin(duration) => format!("spin:{}", format_duration(duration)),
+                Idle::Batch(duration) => format!("batch:{}", format_duration(duration)),
                 Idle::Poll => "poll".to_owned(),
             },
-            "debug_commands" => self.debug_commands.to_string(),
-            name => {
-                let text =
-                    self.client_option_text(name).or_else(|| self.operations_option_text(name));
-                let text = text.or_else(|| self.tls.text(name)).or_else(|| self.uploads.text(name));
-                return text.or_else(|| self.cluster.text(name));
-            }
+            name => return self.service_option_text(name),
         })
     }
 
-    /// Returns the value of a logging or snapshot option as text.
-    fn operations_option_text(&self, name: &str) -> Option<String> {
-        let size =
-            |size: Option<usize>| size.map_or_else(|| "off".to_owned(), |size| bytes(size as u64));
-        let limit = |limit: Option<Duration>| limit.map_or_else(|| "off".to_owned(), time);
-        Some(match name {
-            "slowlog_threshold" => limit(self.slowlog_threshold),
-            "log" => self.log.clone(),
-            "log_format" => match self.log_format {
-                LogFormat::Human => "human".to_owned(),
-                LogFormat::Json => "json".to_owned(),
-            },
-            "slowlog_len" => self.slowlog_len.to_string(),
-            "snapshot_every" => limit(self.snapshot_every),
-            "snapshot_keep" => self.snapshot_keep.to_string(),
-            "large_request" => size(self.large_request),
-            "large_reply" => size(self.large_reply),
-            "latency_threshold" => limit(self.latency_threshold),
-            _ => return None,
-        })
-    }
-
-    /// Returns the value of a client-related option as text.
-    fn client_option_text(&self, name: &str) -> Option<String> {
+    /// The inverse of [`Config::set_service_option`].
+    fn service_option_text(&self, name: &str) -> Option<String> {
         Some(match name {
             "max_clients" => self.max_clients.to_string(),
-            "client_timeout" => time(self.client_timeout),
-            "output_timeout" => time(self.output_timeout),
-            "output_limit" => bytes(self.output_limit as u64),
-            "input_limit" => bytes(self.input_limit as u64),
-            "waiting_limit" => bytes(self.waiting_limit as u64),
+            "client_timeout" => format_duration(self.client_timeout),
+            "output_timeout" => format_duration(self.output_timeout),
+            "output_limit" => format_size(self.output_limit as u64),
+            "input_limit" => format_size(self.input_limit as u64),
+            "waiting_limit" => format_size(self.waiting_limit as u64),
             "password" => self.password.clone(),
-            "acl_file" => {
-                self.acl_file.as_ref().map_or_else(String::new, |file| file.display().to_string())
-            }
-            "admin_auth" => self.admin_auth.map_or_else(|| "auto".to_owned(), |it| it.to_string()),
-            "admin_tls" => self.admin_tls.to_string(),
+            "acl_file" => or_keyword(self.acl_file.as_ref().map(|file| file.display()), ""),
             "protected_mode" => if self.is_protected { "yes" } else { "no" }.to_owned(),
-            _ => return None,
+            "admin_auth" => or_keyword(self.admin_auth, "auto"),
+            "admin_tls" => self.admin_tls.to_string(),
+            "debug_commands" => self.debug_commands.to_string(),
+            "slowlog_threshold" => duration_or_off(self.slowlog_threshold),
+            "slowlog_len" => self.slowlog_len.to_string(),
+            "log" => self.log.clone(),
+            "log_format" => name_of(self.log_format, &LOG_FORMATS)?,
+            "snapshot_every" => duration_or_off(self.snapshot_every),
+            "snapshot_keep" => self.snapshot_keep.to_string(),
+            "large_request" => size_or_off(self.large_request),
+            "large_reply" => size_or_off(self.large_reply),
+            "latency_threshold" => duration_or_off(self.latency_threshold),
+            name if name.starts_with("tls_") => self.tls.text(name)?,
+            name if name.starts_with("snapshot_to") => self.uploads.text(name)?,
+            name => self.cluster.text(name)?,
         })
     }
 }
 
-fn time(time: Duration) -> String {
-    humantime::format_duration(time).to_string()
+fn duration_or_off(duration: Option<Duration>) -> String {
+    or_keyword(duration.map(format_duration), "off")
 }
 
-fn bytes(bytes: u64) -> String {
-    ByteSize::b(bytes).display().iec().to_string().replace(' ', "")
+fn size_or_off(bytes: Option<usize>) -> String {
+    or_keyword(bytes.map(|bytes| format_size(bytes as u64)), "off")
 }
 
 /// Returns true if an option's value must be redacted.

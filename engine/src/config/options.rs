@@ -48,17 +48,8 @@ impl OptionInfo {
             | "password" | "acl_file" | "protected_mode" | "admin_tls" | "admin_auth"
             | "cluster_security" | "cluster_secret" | "trusted_keys" | "cluster_key" => "Security",
             "cores" | "cpus" | "shards" | "pinned" | "idle" | "runtime" => "CPU",
-            "storage"
-            | "data"
-            | "durability"
-            | "segment"
-            | "sync"
-            | "scrub_interval"
-            | "snapshot_every"
-            | "snapshot_keep"
-            | "snapshot_to"
-            | "snapshot_to_keep"
-            | "snapshot_to_timeout" => "Storage",
+            "storage" | "data" | "durability" | "segment" | "sync" | "scrub_interval" => "Storage",
+            name if name.starts_with("snapshot_") => "Storage",
             "cache" | "max_memory" | "eviction" | "max_value" | "change_log" | "shared_reads"
             | "ordered_index" => "Memory",
             "log" | "log_format" | "debug_commands" | "slowlog_threshold" | "slowlog_len"
@@ -114,7 +105,8 @@ pub const OPTIONS: &[OptionInfo] = &[
         "storage",
         "NAME",
         "file",
-        "storage backend: file (on disk), lsm (on disk, for more keys than memory can index), memory (lost at shutdown), cache (in memory, with eviction)",
+        "storage backend: file (on disk), lsm (on disk, for more keys than memory can index), \
+         memory (lost at shutdown), cache (in memory, with eviction)",
     ),
     option(
         "data",
@@ -126,7 +118,8 @@ pub const OPTIONS: &[OptionInfo] = &[
         "durability",
         "commit|interval:TIME|none",
         "commit",
-        "commit: reply once the write is on disk; interval: reply immediately, sync within TIME; none: reply immediately, no guarantee",
+        "commit: reply once the write is on disk; interval: reply immediately, sync within TIME; \
+         none: reply immediately, no guarantee",
     ),
     option("cache", "SIZE", "512MiB", "size of the record cache of an on-disk backend"),
     option("segment", "SIZE", "64MiB", "size of WAL segments, a power of two, 1MiB to 64MiB"),
@@ -157,8 +150,9 @@ pub const OPTIONS: &[OptionInfo] = &[
         "eviction",
         "POLICY",
         "noeviction",
-        "policy at the memory limit: noeviction rejects writes; lfu, lru and random evict any key; volatile-lfu, volatile-lru, \
-         volatile-random and volatile-ttl evict only keys with an expiry",
+        "policy at the memory limit: noeviction rejects writes; lfu, lru and random evict any \
+         key; volatile-lfu, volatile-lru, volatile-random and volatile-ttl evict only keys with \
+         an expiry",
     ),
     option("max_value", "SIZE", "16MiB", "maximum value size, at most 512MiB"),
     option(
@@ -177,20 +171,23 @@ pub const OPTIONS: &[OptionInfo] = &[
         "ordered_index",
         "true|false",
         "false",
-        "keep an in-memory ordered index for range and prefix scans of the embedded API (not needed with lsm)",
+        "keep an in-memory ordered index for range and prefix scans of the embedded API (not \
+         needed with lsm)",
     ),
     option("pinned", "true|false", "true", "pin each core to one CPU"),
     option(
         "runtime",
         "auto|io_uring|portable",
         "auto",
-        "I/O interface (portable: epoll and threads; auto: io_uring if available, otherwise portable)",
+        "I/O interface (portable: epoll and threads; auto: io_uring if available, otherwise \
+         portable)",
     ),
     option(
         "idle",
         "auto|park|batch:TIME|spin:TIME|poll",
         "auto",
-        "behaviour of an idle core (auto: spins briefly after in-process calls; batch: under load, waits to batch requests)",
+        "behaviour of an idle core (auto: spins briefly after in-process calls; batch: under \
+         load, waits to batch requests)",
     ),
     option("max_clients", "N", "10000", "maximum number of concurrent clients"),
     option(
@@ -271,7 +268,8 @@ pub const OPTIONS: &[OptionInfo] = &[
         "join",
         "HOST:PORT,...",
         "",
-        "seed nodes to join through (empty: bootstrap a new cluster, once); names are resolved for each attempt",
+        "seed nodes to join through (empty: bootstrap a new cluster, once); names are resolved \
+         for each attempt",
     ),
     option(
         "bootstrap",
@@ -293,7 +291,8 @@ pub const OPTIONS: &[OptionInfo] = &[
         "min_copies",
         "N|majority",
         "majority",
-        "minimum number of replicas that must acknowledge a write; used only when the cluster is formed",
+        "minimum number of replicas that must acknowledge a write; used only when the cluster is \
+         formed",
     ),
     option(
         "multi",
@@ -307,7 +306,8 @@ pub const OPTIONS: &[OptionInfo] = &[
         "virtual_nodes",
         "N",
         "128",
-        "this node's positions on the token ring, which is its weight; 1 on all nodes gives each one equal range",
+        "this node's positions on the token ring, which is its weight; 1 on all nodes gives each \
+         one equal range",
     ),
     option("request_timeout", "TIME", "1s", "how long an operation may wait for replicas"),
     option("max_clock_drift", "TIME", "500ms", "how far ahead another node's clock may be"),
@@ -315,7 +315,8 @@ pub const OPTIONS: &[OptionInfo] = &[
         "read_leases",
         "true|false",
         "false",
-        "let a key's first replica serve repeated linearizable reads locally; writes wait for the lease, up to max_clock_drift",
+        "let a key's first replica serve repeated linearizable reads locally; writes wait for the \
+         lease, up to max_clock_drift",
     ),
     option(
         "sync_log",
@@ -385,7 +386,8 @@ pub const OPTIONS: &[OptionInfo] = &[
         "cluster_security",
         "auto|off|sign|tls",
         "auto",
-        "sign: nodes authenticate each other; tls: they also encrypt (auto: sign when there is a secret, a password or a key)",
+        "sign: nodes authenticate each other; tls: they also encrypt (auto: sign when there is a \
+         secret, a password or a key)",
     ),
     option(
         "cluster_secret",
@@ -399,7 +401,8 @@ pub const OPTIONS: &[OptionInfo] = &[
         "trace_sample",
         "N|off",
         "off",
-        "in a cluster, trace operations on one in N keys, logging their timings on every node involved",
+        "in a cluster, trace operations on one in N keys, logging their timings on every node \
+         involved",
     ),
     option(
         "otlp",

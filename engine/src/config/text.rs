@@ -1,4 +1,4 @@
-//! Parsers for option values. Each returns the value or a description of the allowed values.
+//! Parsers and formatters for option values.
 
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -12,21 +12,34 @@ use gridkv_storage::{Durability, Eviction};
 
 use super::Idle;
 
-/// A value, or a description of the allowed values.
-pub(super) type Parsed<T> = Result<T, Option<String>>;
-
-/// Returns the error for an invalid value, with a description of the allowed values.
-pub(super) fn expected<T>(text: impl Into<String>) -> Parsed<T> {
-    Err(Some(text.into()))
+/// The reason why an option was not set.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OptionError {
+    #[error("unknown option")]
+    Unknown,
+    /// The value is invalid. The text describes the allowed values.
+    #[error("{0}")]
+    Invalid(String),
 }
 
-/// Returns `None` if `text` is the keyword `word`, such as `off`, and otherwise parses it.
+pub(super) type Parsed<T> = Result<T, OptionError>;
+
+pub(super) fn expected<T>(text: impl Into<String>) -> Parsed<T> {
+    Err(OptionError::Invalid(text.into()))
+}
+
+/// Returns `None` if `text` is the keyword, such as `off`, and otherwise parses it.
 pub(super) fn keyword_or<T>(
     text: &str,
     word: &str,
     parse: impl FnOnce(&str) -> Parsed<T>,
 ) -> Parsed<Option<T>> {
     if text == word { Ok(None) } else { parse(text).map(Some) }
+}
+
+/// The inverse of [`keyword_or`].
+pub(super) fn or_keyword(value: Option<impl fmt::Display>, keyword: &str) -> String {
+    value.map_or_else(|| keyword.to_owned(), |value| value.to_string())
 }
 
 pub(super) fn address(text: &str) -> Parsed<Option<SocketAddr>> {
@@ -61,17 +74,18 @@ pub(super) fn number<T: FromStr + PartialOrd + fmt::Display>(
 
 /// Parses a size in bytes, such as `64MiB`, in an inclusive range.
 pub(super) fn size<T: TryFrom<u64>>(text: &str, min: u64, max: u64) -> Parsed<T> {
-    let parsed = text.parse::<ByteSize>().ok().map(|size| size.as_u64());
-    parsed
-        .filter(|bytes| (min..=max).contains(bytes))
-        .and_then(|bytes| T::try_from(bytes).ok())
-        .map_or_else(
-            || {
-                let min = ByteSize::b(min).display().iec();
-                expected(format!("expected a size such as 64MiB or 4GiB, at least {min}"))
-            },
-            Ok,
-        )
+    if let Ok(size) = text.parse::<ByteSize>()
+        && (min..=max).contains(&size.as_u64())
+        && let Ok(bytes) = T::try_from(size.as_u64())
+    {
+        return Ok(bytes);
+    }
+    let min = ByteSize::b(min).display().iec();
+    expected(format!("expected a size such as 64MiB or 4GiB, at least {min}"))
+}
+
+pub(super) fn format_size(bytes: u64) -> String {
+    ByteSize::b(bytes).display().iec().to_string().replace(' ', "")
 }
 
 pub(super) fn duration(text: &str) -> Parsed<Duration> {
@@ -82,7 +96,17 @@ pub(super) fn duration(text: &str) -> Parsed<Duration> {
     }
 }
 
-/// Parses `true` or `false`.
+pub(super) fn positive_duration(text: &str) -> Parsed<Duration> {
+    match duration(text)? {
+        Duration::ZERO => expected("expected a duration above zero"),
+        time => Ok(time),
+    }
+}
+
+pub(super) fn format_duration(duration: Duration) -> String {
+    humantime::format_duration(duration).to_string()
+}
+
 pub(super) fn flag(text: &str) -> Parsed<bool> {
     one_of(text, &[("true", true), ("false", false)])
 }
@@ -96,6 +120,11 @@ pub(super) fn one_of<T: Copy>(text: &str, choices: &[(&str, T)]) -> Parsed<T> {
             expected(format!("expected {choices}"))
         }
     }
+}
+
+/// The inverse of [`one_of`].
+pub(super) fn name_of<T: PartialEq>(value: T, choices: &[(&str, T)]) -> Option<String> {
+    choices.iter().find(|(_, choice)| *choice == value).map(|(name, _)| (*name).to_owned())
 }
 
 /// Parses an eviction policy, with or without Redis's `allkeys-` prefix.
@@ -128,7 +157,6 @@ pub(super) fn durability(text: &str) -> Parsed<Durability> {
     }
 }
 
-/// Minimum size of a WAL segment, in bytes.
 const SEGMENT_MIN: u32 = 1 << 20;
 
 pub(super) fn segment(text: &str) -> Parsed<u32> {

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use super::text::{address, one_of};
+use super::text::{OptionError, Parsed, address, name_of, one_of, or_keyword};
 
 /// The policy for client certificates.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub struct TlsConfig {
 
 impl TlsConfig {
     /// Sets an option by its name, like [`Config::set`](super::Config::set).
-    pub(super) fn set(&mut self, name: &str, text: &str) -> Result<(), Option<String>> {
+    pub(super) fn set(&mut self, name: &str, text: &str) -> Parsed<()> {
         match name {
             "tls_listen" => self.address = address(text)?,
             "tls_cert" => self.certificate = PathBuf::from(text),
@@ -70,7 +70,7 @@ impl TlsConfig {
             "tls_ca" => self.clients = (!text.is_empty()).then(|| PathBuf::from(text)),
             "tls_clients" => self.client_certificates = one_of(text, &CERTIFICATE_POLICIES)?,
             "tls_user" => self.user = one_of(text, &USER_MAPPINGS)?,
-            _ => return Err(None),
+            _ => return Err(OptionError::Unknown),
         }
         Ok(())
     }
@@ -79,17 +79,12 @@ impl TlsConfig {
     pub(super) fn text(&self, name: &str) -> Option<String> {
         let path = |path: &Path| path.display().to_string();
         Some(match name {
-            "tls_listen" => self.address.map_or_else(|| "off".to_owned(), |it| it.to_string()),
+            "tls_listen" => or_keyword(self.address, "off"),
             "tls_cert" => path(&self.certificate),
             "tls_key" => path(&self.key),
             "tls_ca" => self.clients.as_deref().map_or_else(String::new, path),
-            "tls_clients" => {
-                let kind = CERTIFICATE_POLICIES
-                    .iter()
-                    .find(|(_, kind)| *kind == self.client_certificates)?;
-                kind.0.to_owned()
-            }
-            "tls_user" => USER_MAPPINGS.iter().find(|(_, user)| *user == self.user)?.0.to_owned(),
+            "tls_clients" => name_of(self.client_certificates, &CERTIFICATE_POLICIES)?,
+            "tls_user" => name_of(self.user, &USER_MAPPINGS)?,
             _ => return None,
         })
     }

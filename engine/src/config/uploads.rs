@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use super::cluster::positive_duration;
-use super::text::{Parsed, keyword_or, number};
+use super::text::{
+    OptionError, Parsed, format_duration, keyword_or, number, or_keyword, positive_duration,
+};
 use crate::backup::remote::SnapshotTarget;
 
 /// The options for uploading snapshots to a remote store. They cannot be changed at run time,
@@ -20,13 +21,16 @@ pub struct UploadConfig {
 }
 
 impl UploadConfig {
-    /// Sets one option from its text. Returns `Err(None)` for an unknown name.
+    /// Sets one option from its text.
     pub(super) fn set(&mut self, name: &str, text: &str) -> Parsed<()> {
         match name {
-            "snapshot_to" => self.target = keyword_or(text, "off", |it| it.parse().map_err(Some))?,
+            "snapshot_to" => {
+                self.target =
+                    keyword_or(text, "off", |it| it.parse().map_err(OptionError::Invalid))?;
+            }
             "snapshot_to_keep" => self.keep = number(text, 1, 100_000)?,
             "snapshot_to_timeout" => self.timeout = positive_duration(text)?,
-            _ => return Err(None),
+            _ => return Err(OptionError::Unknown),
         }
         Ok(())
     }
@@ -34,11 +38,9 @@ impl UploadConfig {
     /// Returns an option's value as text, like [`Config::text`](super::Config::text).
     pub(super) fn text(&self, name: &str) -> Option<String> {
         Some(match name {
-            "snapshot_to" => {
-                self.target.as_ref().map_or_else(|| "off".into(), SnapshotTarget::text)
-            }
+            "snapshot_to" => or_keyword(self.target.as_ref().map(SnapshotTarget::text), "off"),
             "snapshot_to_keep" => self.keep.to_string(),
-            "snapshot_to_timeout" => humantime::format_duration(self.timeout).to_string(),
+            "snapshot_to_timeout" => format_duration(self.timeout),
             _ => return None,
         })
     }

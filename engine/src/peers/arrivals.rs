@@ -26,7 +26,7 @@ use super::control::{BATCH_COUNT_MAX, Control, ControlContext, LISTENER};
 use super::host;
 use super::link::{Link, LinkState};
 use super::links::{Links, close, random};
-use crate::peers::link_metrics::rules;
+use super::transport::pre_auth_limits;
 use crate::runtime::sockets::pre_auth::{Origin, UnidentifiedPeers};
 
 /// Minimum interval between log messages about rejected connections.
@@ -55,7 +55,7 @@ pub(crate) struct Arrivals {
 impl Arrivals {
     pub(super) fn new(timeout: Duration) -> Self {
         Self {
-            unauthenticated: UnidentifiedPeers::new(rules(timeout)),
+            unauthenticated: UnidentifiedPeers::new(pre_auth_limits(timeout)),
             waiting: BTreeMap::new(),
             rechecks: VecDeque::new(),
             next_log_at: Instant::ZERO,
@@ -72,9 +72,8 @@ impl Arrivals {
         self.unauthenticated.evicted_count()
     }
 
-    /// Closes evicted connections.
-    fn evict(&mut self, ring: &mut DataRing, now: Instant, unauthenticated: Vec<u32>) {
-        for token in unauthenticated {
+    fn evict(&mut self, ring: &mut DataRing, now: Instant, tokens: Vec<u32>) {
+        for token in tokens {
             self.waiting.remove(&token);
             ring.unwatch(token);
         }
@@ -122,15 +121,15 @@ impl Control {
         let now = context.now.at;
         let expired = self.arrivals.unauthenticated.expire(now);
         self.arrivals.evict(context.ring, now, expired);
-        while let Some((_, token)) =
-            self.arrivals.rechecks.front().copied().filter(|it| it.0 <= now)
+        while let Some(&(at, token)) = self.arrivals.rechecks.front()
+            && at <= now
         {
             self.arrivals.rechecks.pop_front();
             self.on_arrival(context, token);
         }
     }
 
-    /// Reads the preamble of an accepted connection.
+    /// Reads the preamble of an accepted connection and passes the socket to the target's core.
     pub(super) fn on_arrival(&mut self, context: &mut ControlContext<'_>, token: u32) {
         let Some(arrival) = self.arrivals.waiting.remove(&token) else { return };
         let preamble = match read_preamble(&arrival.socket) {
@@ -170,17 +169,10 @@ impl Control {
                 return;
             }
         };
-        if core == context.core {
-            let now = context.now.at;
-            return context.links.adopt(
-                context.ring,
-                socket,
-                arrival.address,
-                preamble.target,
-                now,
-            );
-        }
         let (address, target) = (arrival.address, preamble.target);
+        if core == context.core {
+            return context.links.adopt(context.ring, socket, address, target, context.now.at);
+        }
         let message = host::message(move |host| host.adopt_peer(socket, address, target));
         // If the mailbox is full, the socket is dropped and the peer reconnects.
         let _ = context.node.ports[core].try_post(message);
@@ -222,8 +214,8 @@ impl Links {
         self.evict(ring, now, expired);
     }
 
-    fn evict(&mut self, ring: &mut DataRing, now: Instant, unauthenticated: Vec<LinkId>) {
-        for id in unauthenticated {
+    fn evict(&mut self, ring: &mut DataRing, now: Instant, ids: Vec<LinkId>) {
+        for id in ids {
             if let Some(link) = self.remove(id) {
                 close(ring, &link, id);
             }

@@ -1,7 +1,7 @@
 //! Cluster-wide snapshots with a common cut.
 //!
 //! ```text
-//!   all members  pin ---> wait until every clock has passed the cut ---> roll, link ---> their directories
+//!   every member:  pin files --> wait until all clocks pass the cut --> roll WAL, link files
 //! ```
 //!
 //! The cut is far enough in the future that no member has issued a later version when its files are
@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use futures_lite::future::block_on;
 use gridkv_cluster::Timestamp;
 use gridkv_cluster::state::ClusterState;
+use gridkv_cluster::topology::Member;
 use gridkv_cluster::wire::call::{Call, CallReply};
-use gridkv_core::error::Error;
 
 use crate::api::handle::Handle;
 use crate::backup::snapshot::start;
@@ -29,11 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const STAGGER: Duration = Duration::from_secs(2);
 
 /// Takes a snapshot with this name on all members, blocking until done. Returns one line per
-/// member, with its name and snapshot directory.
-///
-/// # Errors
-///
-/// Returns a one-line message. Snapshots that other members have already taken are kept.
+/// member, with its name and snapshot directory. On failure, completed snapshots are kept.
 pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<String, String> {
     if !handle.is_replicated() {
         return Err("this node is not part of a cluster; run `gridkv snapshot` without --cluster"
@@ -41,15 +37,12 @@ pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<String, St
     }
     let cluster_state = all_alive(handle)?;
     start_on_all_members(handle, &cluster_state, name)?;
-    let members = &cluster_state.topology.members;
     let mut lines = String::new();
-    for member in members {
+    for member in &cluster_state.topology.members {
         let path = loop {
-            let call = Call::SnapshotTaken(name.to_owned());
-            match block_on(super::calls::call(handle, member.node(), call)).map_err(error_text)? {
+            match call_member(handle, member, Call::SnapshotTaken(name.to_owned()))? {
                 CallReply::Path(path) => break path,
                 CallReply::Is(false) => std::thread::sleep(POLL_INTERVAL),
-                CallReply::Failed(reason) => return Err(format!("{}: {reason}", member.name)),
                 other => return Err(format!("unexpected reply from {}: {other:?}", member.name)),
             }
         };
@@ -59,11 +52,8 @@ pub(crate) fn snapshot_cluster(handle: &Handle, name: &str) -> Result<String, St
 }
 
 /// Starts a snapshot on all members, after giving each preceding member time to do so first.
-/// Does nothing if `is_cancelled` becomes true in the meantime. Blocks.
-///
-/// # Errors
-///
-/// Returns a one-line message. Snapshots that members have already started continue.
+/// Does nothing if `is_cancelled` becomes true in the meantime. Blocks. On failure, snapshots that
+/// have already started continue.
 pub(crate) fn start_staggered_snapshots(
     handle: &Handle,
     name: &dyn Fn() -> String,
@@ -81,15 +71,11 @@ pub(crate) fn start_staggered_snapshots(
 
 /// Returns the cluster state, or an error if a member is unreachable.
 fn all_alive(handle: &Handle) -> Result<ClusterState, String> {
-    let cluster_state = block_on(handle.cluster_state()).map_err(error_text)?;
+    let cluster_state = block_on(handle.cluster_state()).map_err(|error| error.to_string())?;
     let members = &cluster_state.topology.members;
-    if let Some(unreachable_member) =
-        members.iter().find(|it| !cluster_state.alive.contains(&it.node()))
-    {
-        return Err(format!(
-            "{} is unreachable and may have writes that the other members are missing",
-            unreachable_member.name
-        ));
+    if let Some(member) = members.iter().find(|it| !cluster_state.alive.contains(&it.node())) {
+        let problem = "is unreachable and may have writes that the other members are missing";
+        return Err(format!("{} {problem}", member.name));
     }
     Ok(cluster_state)
 }
@@ -103,18 +89,20 @@ fn start_on_all_members(
     let drift_max = handle.node().config.cluster.clock_drift_max;
     let cut = Timestamp::last_of(wall_time() + drift_max + REQUEST_WINDOW);
     for member in &cluster_state.topology.members {
-        let call = Call::Snapshot { name: name.to_owned(), cut: cut.0 };
-        match block_on(super::calls::call(handle, member.node(), call)).map_err(error_text)? {
+        match call_member(handle, member, Call::Snapshot { name: name.to_owned(), cut: cut.0 })? {
             CallReply::Is(true) => {}
-            CallReply::Failed(reason) => return Err(format!("{}: {reason}", member.name)),
             other => return Err(format!("unexpected reply from {}: {other:?}", member.name)),
         }
     }
     Ok(())
 }
 
-fn error_text(error: Error) -> String {
-    error.to_string()
+/// Calls a member and blocks until it replies. A failure reply becomes an error.
+fn call_member(handle: &Handle, member: &Member, call: Call) -> Result<CallReply, String> {
+    match block_on(super::calls::call(handle, member.node(), call)) {
+        Ok(CallReply::Failed(reason)) => Err(format!("{}: {reason}", member.name)),
+        result => result.map_err(|error| error.to_string()),
+    }
 }
 
 /// Starts this node's part of a cluster-wide snapshot.

@@ -4,13 +4,13 @@
 //! node that receives the request does not wait for that. It bans the key immediately, persists the
 //! ban across restarts, and keeps proposing it until it is committed.
 
-use std::path::{Path, PathBuf};
+use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use gridkv_cluster::identity::PublicKey;
 use gridkv_cluster::member::Input;
 use gridkv_cluster::topology::Change;
-use gridkv_cluster::topology::consensus::Tag;
 use gridkv_core::error::Error;
 
 use super::control::{Control, ControlContext};
@@ -21,26 +21,21 @@ use crate::api::handle::Handle;
 /// The file in the data directory that lists the keys, one per line.
 const REVOKED_KEYS_FILE: &str = "revoked_keys";
 
-/// Interval between proposals.
+/// Interval at which uncommitted bans are proposed again.
 const PROPOSE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Loads the revoked keys of a data directory.
-///
-/// # Errors
-///
-/// Fails if the file cannot be read or contains an invalid key.
-pub(super) fn load(directory: &Path) -> std::io::Result<Vec<PublicKey>> {
-    let text = match std::fs::read_to_string(directory.join(REVOKED_KEYS_FILE)) {
-        Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(error),
-    };
-    text.lines().map(|line| line.parse().map_err(std::io::Error::other)).collect()
+/// Loads the revoked keys of a data directory. A missing file is an empty list.
+pub(super) fn load(directory: &Path) -> io::Result<Vec<PublicKey>> {
+    match std::fs::read_to_string(directory.join(REVOKED_KEYS_FILE)) {
+        Ok(text) => text.lines().map(|line| line.parse().map_err(io::Error::other)).collect(),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error),
+    }
 }
 
 /// Durably adds a key to the revoked keys of a data directory.
-fn persist_key(directory: PathBuf, key: PublicKey) -> std::io::Result<()> {
-    let mut keys = load(&directory)?;
+fn persist_key(directory: &Path, key: PublicKey) -> io::Result<()> {
+    let mut keys = load(directory)?;
     if !keys.contains(&key) {
         keys.push(key);
     }
@@ -49,14 +44,11 @@ fn persist_key(directory: PathBuf, key: PublicKey) -> std::io::Result<()> {
 }
 
 /// Permanently bans a key on this node. Blocks while the ban is written to disk.
-///
-/// # Errors
-///
-/// Fails if a core has stopped.
 pub(super) async fn ban(handle: &Handle, key: PublicKey) -> Result<(), Error> {
     handle.on_all_cores(move |host: &mut PeerHost| host.ban(key)).await?;
-    let directory = handle.node().cluster_node().map(|cluster| cluster.directory().to_owned());
-    if let Some(Err(error)) = directory.map(|directory| persist_key(directory, key)) {
+    if let Some(cluster) = handle.node().cluster_node()
+        && let Err(error) = persist_key(cluster.directory(), key)
+    {
         tracing::error!(%error, "cannot persist a revoked key; the ban will not survive a restart");
     }
     tracing::warn!(%key, "key revoked; its owner is banned from this node");
@@ -83,12 +75,11 @@ impl Control {
         }
         let revoked = self.member.state().map_or(&[][..], |state| &state.topology.revoked);
         let is_committed = |key: &PublicKey| revoked.binary_search(&key.0).is_ok();
-        let keys = context.links.ban.iter().filter(|key| !is_committed(key)).copied();
+        let keys = context.links.local_bans.iter().filter(|key| !is_committed(key)).copied();
         let keys: Vec<PublicKey> = keys.collect();
         self.propose_at = (!keys.is_empty()).then_some(context.now.at + PROPOSE_INTERVAL);
         for key in keys {
-            let tag = Tag(self.next_tag);
-            self.next_tag += 1;
+            let tag = self.allocate_tag();
             self.notify_member(context, Input::ChangeRequest(tag, Change::Revoke(key.0)));
         }
     }

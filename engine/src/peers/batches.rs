@@ -18,11 +18,12 @@ const RESERVE_BYTES_MAX: usize = 1 << 20;
 /// Maximum overhead of an entry in a body: lengths, headers and padding.
 const OVERHEAD_BYTES_MAX: usize = 512;
 
-/// Queued entries of one kind.
+/// Queued entries of one kind. The default queue holds replication messages, which have no tag.
+#[derive(Default)]
 pub(super) struct Batches {
-    /// The first byte of each body, or `None` for messages.
+    /// The first byte of each body.
     tag: Option<u8>,
-    /// Full frames, oldest first.
+    /// Oldest first.
     closed: Vec<Vec<u8>>,
     /// The frame being filled. Empty if it has no entries.
     open: Vec<u8>,
@@ -32,24 +33,16 @@ pub(super) struct Batches {
 }
 
 impl Batches {
-    pub(super) const fn of_messages() -> Self {
-        Self::new(None)
-    }
-
     /// Creates a queue of entries in [bodies](body) that start with `tag`.
-    pub(super) const fn of_bodies(tag: u8) -> Self {
-        Self::new(Some(tag))
-    }
-
-    const fn new(tag: Option<u8>) -> Self {
-        Self { tag, closed: Vec::new(), open: Vec::new(), closed_bytes: 0, typical_bytes: 0 }
+    pub(super) fn of_bodies(tag: u8) -> Self {
+        Self { tag: Some(tag), ..Self::default() }
     }
 
     pub(super) fn waiting_bytes(&self) -> usize {
         self.closed_bytes + self.open.len()
     }
 
-    /// Returns the frame to which an entry of `bytes` bytes can be appended, or `None` if the entry
+    /// Returns the frame to which an entry of `len` bytes can be appended, or `None` if the entry
     /// is too large for any frame.
     pub(super) fn frame_for(&mut self, bytes: usize) -> Option<&mut Vec<u8>> {
         if bytes > BODY_BYTES_MAX - OVERHEAD_BYTES_MAX {
@@ -63,14 +56,11 @@ impl Batches {
         if self.open.is_empty() {
             let typical = self.typical_bytes.min(RESERVE_BYTES_MAX);
             self.open.reserve(typical.max(bytes + OVERHEAD_BYTES_MAX));
-            match self.tag {
-                None => {
-                    frame::begin(&mut self.open);
-                }
-                Some(tag) => {
-                    body::begin(&mut self.open);
-                    self.open.push(tag);
-                }
+            if let Some(tag) = self.tag {
+                body::begin(&mut self.open);
+                self.open.push(tag);
+            } else {
+                frame::begin(&mut self.open);
             }
         }
         Some(&mut self.open)
@@ -100,7 +90,7 @@ mod tests {
     const PREFIX_BYTES: usize = HEADER_BYTES + 4 + 1;
 
     fn add(batches: &mut Batches, byte: u8, len: usize) {
-        batches.frame_for(len).expect("it fits").extend_from_slice(&vec![byte; len]);
+        batches.frame_for(len).unwrap().extend_from_slice(&vec![byte; len]);
     }
 
     fn bodies(batches: &mut Batches) -> Vec<(u8, usize)> {
@@ -125,7 +115,6 @@ mod tests {
         assert_eq!(bodies(&mut batches), [(5, 1)]);
     }
 
-    /// An entry that fits in no frame is rejected before it is copied.
     #[test]
     fn oversized_message_is_refused_before_copying() {
         let mut batches = Batches::of_bodies(9);

@@ -3,8 +3,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use gridkv_cluster::member::Input;
 use gridkv_cluster::model::{NodeId, Timestamp, Version};
 use gridkv_cluster::quorum::ReplicaState;
 use gridkv_cluster::state::Survey;
@@ -22,14 +24,13 @@ use gridkv_core::shard::Shard;
 use gridkv_storage::KeyRange;
 
 use super::backup;
-use super::control::{Control, ControlContext};
+use super::control::{self, Control, ControlContext};
 use super::host::{self, PeerHost};
 use super::link::Target;
 use crate::api::handle::Handle;
 use crate::api::scan::{ordered, step_local};
 use crate::runtime::executor::Priority;
-use crate::runtime::node::CONTROL_CORE;
-use crate::runtime::node::Node;
+use crate::runtime::node::{CONTROL_CORE, Node};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of calls in flight, per direction.
@@ -63,16 +64,14 @@ impl Control {
     }
 }
 
-/// Runs a call on a node, which may be this one.
+/// Runs a call on a node, which may be this one. Fails with [`Error::Interrupted`] if the node is
+/// not a member, the call times out, or too many calls are in flight.
 pub(crate) async fn call(handle: &Handle, node: NodeId, call: Call) -> Result<CallReply, Error> {
     let cluster_state = handle.cluster_state().await?;
     if cluster_state.own == Some(node) {
         return Ok(serve(handle, call).await);
     }
-    let Some(member) = cluster_state.topology.by_node(node) else {
-        return Err(Error::Interrupted);
-    };
-    let address = member.address;
+    let address = cluster_state.topology.by_node(node).ok_or(Error::Interrupted)?.address;
     let (sender, receiver) = oneshot::async_channel();
     let start = move |host: &mut PeerHost| {
         host.with_control(|control, context| {
@@ -100,8 +99,7 @@ pub(crate) async fn clear_cluster(handle: &Handle) -> Result<(), Error> {
         let now = host.state().time();
         let version = host.parts().0.core.replication.as_mut()?.tick(now);
         let change = Change::Clear(version.timestamp.0, version.node.0);
-        // The receiver may have been dropped.
-        host.change_request(change, Box::new(move |result| drop(sender.send(result))));
+        host.propose(|tag| Input::ChangeRequest(tag, change), sender);
         Some(version)
     };
     let version = handle.on_core(CONTROL_CORE, start).await?.ok_or(Error::Closed)?;
@@ -140,13 +138,12 @@ impl Control {
         let (tag, bytes) = bytes.split_first().ok_or("empty call frame")?;
         if *tag == body::REPLY {
             let (id, response) = CallReply::decode(bytes)?;
-            if self.calls.waiting.get(&id).is_none_or(|waiting| waiting.link != link) {
-                // The call has timed out, or was sent to another node.
-                return Ok(());
-            }
-            if let Some(PendingCall { caller, .. }) = self.calls.waiting.remove(&id) {
+            // Ignore the reply if the call has timed out, or was sent to another node.
+            if self.calls.waiting.get(&id).is_some_and(|call| call.link == link)
+                && let Some(call) = self.calls.waiting.remove(&id)
+            {
                 // The receiver may have been dropped.
-                let _ = caller.send(Ok(response));
+                let _ = call.caller.send(Ok(response));
             }
             return Ok(());
         }
@@ -157,12 +154,7 @@ impl Control {
             (self.calls.served_count >= CALL_COUNT_MAX).then_some("too many calls in flight")
         };
         if let Some(reason) = refusal {
-            let response = CallReply::Failed(reason.to_owned());
-            context.links.push(
-                link,
-                Kind::Command,
-                body::tagged(body::REPLY, &response.encode(id)),
-            );
+            send_reply(context, link, id, &CallReply::Failed(reason.to_owned()));
             return Ok(());
         }
         self.calls.served_count += 1;
@@ -172,11 +164,7 @@ impl Control {
             let reply = move |host: &mut PeerHost| {
                 host.with_control(|control, context| {
                     control.calls.served_count -= 1;
-                    context.links.push(
-                        link,
-                        Kind::Command,
-                        body::tagged(body::REPLY, &response.encode(id)),
-                    );
+                    send_reply(context, link, id, &response);
                 });
             };
             // Fails only when the core has stopped.
@@ -186,19 +174,19 @@ impl Control {
     }
 }
 
+fn send_reply(context: &mut ControlContext<'_>, link: LinkId, id: u64, reply: &CallReply) {
+    context.links.push(link, Kind::Command, body::tagged(body::REPLY, &reply.encode(id)));
+}
+
 /// Serves a call from this node's local data.
 async fn serve(handle: &Handle, call: Call) -> CallReply {
     if matches!(call, Call::Scan { .. } | Call::Range { .. } | Call::Count) {
-        let serves = |host: &mut PeerHost| {
-            host.state()
-                .core
-                .replication
-                .as_ref()
-                .is_some_and(|it| it.replica_state() == ReplicaState::Serving)
+        let is_serving = |host: &mut PeerHost| {
+            host.replication().is_some_and(|it| it.replica_state() == ReplicaState::Serving)
         };
-        match handle.on_all_cores(serves).await {
-            Ok(serve) if serve.iter().all(|it| *it) => {}
-            Ok(_) => return CallReply::NotServing,
+        match handle.on_all_cores(is_serving).await {
+            Ok(cores) if cores.contains(&false) => return CallReply::NotServing,
+            Ok(_) => {}
             Err(error) => return CallReply::Failed(error.to_string()),
         }
     }
@@ -215,8 +203,7 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
         Call::HasCleared { timestamp, node } => {
             let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
             let has_cleared = move |host: &mut PeerHost| {
-                let replication = host.state().core.replication.as_ref();
-                replication.is_some_and(|replication| replication.has_cleared(version))
+                host.replication().is_some_and(|it| it.has_cleared(version))
             };
             let cores = handle.on_all_cores(has_cleared).await;
             cores.map(|cores| CallReply::Is(cores.into_iter().all(|it| it)))
@@ -239,8 +226,10 @@ async fn serve(handle: &Handle, call: Call) -> CallReply {
 /// back, because the caller then skips the flush.
 async fn key_count(handle: &Handle) -> Result<u64, Error> {
     let count = handle.stats().await?.key_count;
-    for core in (0..handle.node().layout.core_count).filter(|_| count == 0) {
-        handle.on_shards(core, |shards| shards.iter_mut().for_each(Shard::hold_all)).await?;
+    if count == 0 {
+        for core in 0..handle.node().layout.core_count {
+            handle.on_shards(core, |shards| shards.iter_mut().for_each(Shard::hold_all)).await?;
+        }
     }
     Ok(count)
 }
@@ -271,33 +260,34 @@ async fn scan_tokens(
     Ok(CallReply::Keys(keys, next))
 }
 
-/// Makes all cores stop accepting writes and report if they hold any data.
-pub(super) fn survey(node: &Arc<Node>, own: usize, via: ReplyTo) {
-    let remaining_cores = Arc::new(std::sync::atomic::AtomicUsize::new(node.ports.len()));
-    let is_empty = Arc::new(std::sync::atomic::AtomicBool::new(true));
-    let latest = Arc::new(std::sync::atomic::AtomicU64::new(0));
+/// The combined survey of the cores that have reported so far.
+struct PendingSurvey {
+    remaining_cores: AtomicUsize,
+    is_empty: AtomicBool,
+    latest: AtomicU64,
+}
+
+/// Makes all cores stop accepting writes and report if they hold any data. If a mailbox is full,
+/// the survey never completes and the proposer retries.
+pub(super) fn survey(node: &Node, via: ReplyTo) {
+    let pending = Arc::new(PendingSurvey {
+        remaining_cores: AtomicUsize::new(node.ports.len()),
+        is_empty: AtomicBool::new(true),
+        latest: AtomicU64::new(0),
+    });
     for port in &node.ports {
-        let (remaining_cores, is_empty, node) =
-            (Arc::clone(&remaining_cores), Arc::clone(&is_empty), Arc::clone(node));
-        let latest = Arc::clone(&latest);
-        let work = move |host: &mut PeerHost| {
-            use std::sync::atomic::Ordering;
-            let Core { replication: Some(replication), shards, .. } = &mut host.parts().0.core
-            else {
-                return;
-            };
-            let survey = replication.survey(shards);
-            is_empty.fetch_and(survey.is_empty, Ordering::AcqRel);
-            latest.fetch_max(survey.latest, Ordering::AcqRel);
-            if remaining_cores.fetch_sub(1, Ordering::AcqRel) == 1 {
-                let is_empty = is_empty.load(Ordering::Acquire);
-                let survey = Survey { is_empty, latest: latest.load(Ordering::Acquire) };
-                let message = host::message(move |host| host.surveyed(via, survey));
-                // If the mailbox is full, the message is dropped and the proposer retries.
-                let _ = node.ports[own].try_post(message);
+        let pending = Arc::clone(&pending);
+        let _ = port.try_post(host::message(move |host| {
+            let Core { replication, shards, .. } = &mut host.parts().0.core;
+            let Some(replication) = replication else { return };
+            let local = replication.survey(shards);
+            pending.is_empty.fetch_and(local.is_empty, Ordering::AcqRel);
+            pending.latest.fetch_max(local.latest, Ordering::AcqRel);
+            if pending.remaining_cores.fetch_sub(1, Ordering::AcqRel) == 1 {
+                let is_empty = pending.is_empty.load(Ordering::Acquire);
+                let total = Survey { is_empty, latest: pending.latest.load(Ordering::Acquire) };
+                control::try_notify(&host.state().node, Input::Surveyed(via, total));
             }
-        };
-        // As above.
-        let _ = port.try_post(host::message(work));
+        }));
     }
 }

@@ -1,6 +1,7 @@
 //! Topology changes that operators request through a node.
 
 use gridkv_cluster::identity::PublicKey;
+use gridkv_cluster::member::Input;
 use gridkv_cluster::swim::State;
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::topology::consensus::Failure;
@@ -60,11 +61,7 @@ impl AdminRequest {
 }
 
 /// Executes an operator request. Returns one line with the result, or with the reason for
-/// rejecting it.
-///
-/// # Errors
-///
-/// Fails if the control core does not respond.
+/// rejecting it. The outer error means that the control core did not respond.
 pub(crate) async fn order(
     handle: &Handle,
     order: AdminRequest,
@@ -83,19 +80,16 @@ pub(crate) async fn order(
         super::ban::ban(handle, PublicKey(key)).await?;
     }
     let (sender, receiver) = oneshot::async_channel();
-    let accepts_loss = order.accepts_loss();
-    let start = move |host: &mut PeerHost| {
-        let change_request =
-            if accepts_loss { PeerHost::request_with_loss } else { PeerHost::change_request };
-        // The receiver may have been dropped.
-        change_request(host, change, Box::new(move |result| drop(sender.send(result))));
-    };
+    let input =
+        if order.accepts_loss() { Input::ChangeRequestWithLoss } else { Input::ChangeRequest };
+    let start = move |host: &mut PeerHost| host.propose(|tag| input(tag, change), sender);
     handle.on_core(CONTROL_CORE, start).await?;
     let result = receiver.await.map_err(|_| Error::Interrupted)?;
     if let (AdminRequest::Revoke { member, .. }, Err(failure)) = (&order, &result) {
         return Ok(Ok(format!(
             "the key of {member} is now banned on this node. The other members have not agreed yet \
-                 ({failure}): this node keeps proposing the ban, and it takes effect on them once a majority is reachable"
+             ({failure}): this node keeps proposing the ban, and it takes effect on them once a \
+             majority is reachable"
         )));
     }
     let member_count = match &order {
@@ -130,8 +124,8 @@ fn success_message(order: &AdminRequest, member_count: usize) -> String {
         }
         AdminRequest::Stay { member } => format!("{member} remains a member"),
         AdminRequest::Replicas(count, _) if usize::from(*count) > member_count => format!(
-            "creating {member_count} replicas of each key, because the cluster has only {member_count} members; \
-             the rest are created when more members join"
+            "creating {member_count} replicas of each key, because the cluster has only \
+             {member_count} members; the rest are created when more members join"
         ),
         AdminRequest::Replicas(count, _) => format!("creating {count} replicas of each key"),
         AdminRequest::AcceptLoss => {
@@ -143,13 +137,14 @@ fn success_message(order: &AdminRequest, member_count: usize) -> String {
 /// Translates a request into a topology change, or returns the reason why it is not possible.
 fn validated_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> {
     let change = find_change(host, order)?;
-    let state = host.state().core.replication.as_ref().and_then(|replication| replication.state());
+    let state = host.replication().and_then(|replication| replication.state());
     let lost_count = state.map_or(0, |state| state.topology.lost_by(&change));
     if lost_count > 0 && !order.accepts_loss() {
         return Err(format!(
-            "{lost_count} of {SLOT_COUNT} slots would lose a majority of their replicas, and possibly acknowledged \
-             writes. Restart a lost member, or wait until its data is re-replicated (`gridkv status` shows the \
-             progress). To discard the writes that only those replicas have, use --accept-loss"
+            "{lost_count} of {SLOT_COUNT} slots would lose a majority of their replicas, and \
+             possibly acknowledged writes. Restart a lost member, or wait until its data is \
+             re-replicated (`gridkv status` shows the progress). To discard the writes that only \
+             those replicas have, use --accept-loss"
         ));
     }
     Ok(change)
@@ -157,18 +152,18 @@ fn validated_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, Str
 
 /// Resolves the member that a request names and builds the corresponding topology change.
 fn find_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> {
-    let control = host.cluster().and_then(|cluster| cluster.control.as_ref());
-    let member = &control.ok_or("this core is not the control core")?.member;
+    let control = host.control().ok_or("this core is not the control core")?;
+    let member = &control.member;
     let state = member.state().ok_or("this node is not a member of the cluster yet")?;
     let find_member = |name: &str| {
         let found = state.topology.find_member(name);
         found.ok_or_else(|| format!("no member is named {name:?}; see `gridkv status`"))
     };
+    let local = state.own.and_then(|node| state.topology.by_node(node));
+    let local = local.ok_or("this node is not a member of the cluster");
     match order {
         AdminRequest::Leave { is_forced } => {
-            let own = state.own.and_then(|own| state.topology.by_node(own));
-            let own = own.ok_or("this node is not a member of the cluster")?;
-            Ok(Change::Leave(own.id, *is_forced))
+            Ok(Change::Leave { id: local?.id, is_forced: *is_forced })
         }
         AdminRequest::Remove { member: name, is_forced, .. } => {
             let found = find_member(name)?;
@@ -176,14 +171,14 @@ fn find_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> 
             let swim_member = member.swim().member(found.id());
             if !is_forced && swim_member.is_some_and(|it| is_live(it.state)) {
                 return Err(format!(
-                    "{name} is alive: run `gridkv leave` on it to migrate its data, or use --force to remove it \
-                     anyway"
+                    "{name} is alive: run `gridkv leave` on it to migrate its data, or use --force \
+                     to remove it anyway"
                 ));
             }
             Ok(Change::Remove(found.id))
         }
         AdminRequest::Revoke { member: name, .. } => {
-            if !control.is_some_and(|it| it.local.security.is_signing()) {
+            if !control.local.security.is_signing() {
                 return Err(
                     "cannot revoke a key: node authentication is disabled (cluster_security)"
                         .to_owned(),
@@ -197,12 +192,11 @@ fn find_change(host: &PeerHost, order: &AdminRequest) -> Result<Change, String> 
             Ok(Change::Replicas(*count, *write_replicas_min))
         }
         AdminRequest::AcceptLoss => {
-            let own = state.own.and_then(|own| state.topology.by_node(own));
-            let own = own.ok_or("this node is not a member of the cluster")?;
-            if !state.topology.recovering.contains(&own.node) {
+            let local = local?;
+            if !state.topology.recovering.contains(&local.node) {
                 return Err("this node is not missing any acknowledged writes".to_owned());
             }
-            Ok(Change::Recovered(own.id, own.store))
+            Ok(Change::Recovered { id: local.id, store: local.store })
         }
     }
 }

@@ -18,12 +18,9 @@ use crossbeam_channel::TrySendError;
 use gridkv_cluster::identity::{Arrival, DatagramSeal, Local, Sender};
 use gridkv_cluster::member::{Input, Member, MemberOutput};
 use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::state::Survey;
 use gridkv_cluster::token::SLOT_COUNT;
-use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::topology::consensus::{Failure, ReplyTo, Request, Response, Tag};
-use gridkv_cluster::topology::slots::Filled;
-use gridkv_cluster::topology::{Change, Epoch, Topology};
+use gridkv_cluster::topology::{Epoch, Topology};
 use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::Kind;
 use gridkv_cluster::{Instant, Now, swim};
@@ -42,8 +39,7 @@ use super::status::Status;
 use super::topology_log::describe_changes;
 use crate::api::handle::Handle;
 use crate::runtime::executor::Priority;
-use crate::runtime::node::CONTROL_CORE;
-use crate::runtime::node::Node;
+use crate::runtime::node::{CONTROL_CORE, Node};
 use crate::runtime::tasks::Tasks;
 
 /// Ring tokens of the control core's descriptors.
@@ -52,9 +48,11 @@ const DATAGRAMS: u32 = 2;
 
 /// Maximum number of connections accepted, and of datagrams read, per event loop iteration.
 pub(super) const BATCH_COUNT_MAX: usize = 64;
+/// Exceeds the size of any gossip datagram.
+const DATAGRAM_BUFFER_BYTES: usize = 2_048;
 
 /// Receives the outcome of a requested topology change.
-pub(crate) type Callback = Box<dyn FnOnce(Result<Epoch, Failure>) + Send>;
+type Callback = oneshot::Sender<Result<Epoch, Failure>>;
 
 /// The state held only by the control core.
 pub(crate) struct Control {
@@ -64,13 +62,12 @@ pub(crate) struct Control {
     datagrams: Box<dyn Datagrams>,
     state_writer: StateWriter,
     seeds: Seeds,
-    /// Accepted connections that are waiting for their preamble.
     pub(super) arrivals: Arrivals,
     /// The link on which each pending request arrived.
     reply_links: BTreeMap<ReplyTo, LinkId>,
     next_reply_to: u64,
     callbacks: BTreeMap<Tag, Callback>,
-    pub(super) next_tag: u64,
+    next_tag: u64,
     /// When to propose the locally revoked keys again, if some are not yet committed to the
     /// topology.
     pub(super) propose_at: Option<Instant>,
@@ -85,14 +82,11 @@ pub(crate) struct Control {
     pub(super) moving_since: Option<(Instant, u16)>,
     /// Bytes that anti-entropy had fetched when the migration started.
     fetched_bytes_at_start: Arc<AtomicU64>,
-    /// The most recently logged topology.
     installed: Option<Arc<Topology>>,
-    /// True until the first event loop iteration.
     is_first_iteration: bool,
     pub(super) calls: super::calls::Calls,
 }
 
-/// The arguments for creating a `Control`.
 pub(crate) struct ControlSetup {
     pub(crate) member: Member,
     pub(crate) local: Arc<Local>,
@@ -106,27 +100,17 @@ pub(crate) struct ControlSetup {
 }
 
 impl Control {
-    pub(crate) fn new(parts: ControlSetup, ring: &mut DataRing) -> Self {
-        let ControlSetup {
-            member,
-            local,
-            run,
-            datagrams,
-            peer_waiting,
-            connect_timeout,
-            file,
-            seeds,
-        } = parts;
-        ring.watch(peer_waiting, Interest::Readable, LISTENER);
-        ring.watch(Arc::clone(datagrams.descriptor()), Interest::Readable, DATAGRAMS);
+    pub(crate) fn new(setup: ControlSetup, ring: &mut DataRing) -> Self {
+        ring.watch(setup.peer_waiting, Interest::Readable, LISTENER);
+        ring.watch(Arc::clone(setup.datagrams.descriptor()), Interest::Readable, DATAGRAMS);
         Self {
-            member,
-            seal: DatagramSeal::new(run),
-            local,
-            datagrams,
-            state_writer: StateWriter::new(file),
-            seeds,
-            arrivals: Arrivals::new(connect_timeout),
+            member: setup.member,
+            seal: DatagramSeal::new(setup.run),
+            local: setup.local,
+            datagrams: setup.datagrams,
+            state_writer: StateWriter::new(setup.file),
+            seeds: setup.seeds,
+            arrivals: Arrivals::new(setup.connect_timeout),
             reply_links: BTreeMap::new(),
             next_reply_to: 1,
             callbacks: BTreeMap::new(),
@@ -143,7 +127,12 @@ impl Control {
         }
     }
 
-    /// Returns the time of the next timer.
+    /// Returns a new ID for a topology proposal.
+    pub(super) fn allocate_tag(&mut self) -> Tag {
+        self.next_tag += 1;
+        Tag(self.next_tag - 1)
+    }
+
     pub(super) fn due_at(&self) -> Option<Instant> {
         let has_work =
             self.is_first_iteration || !self.stale_cores.is_empty() || self.state_writer.is_done();
@@ -208,9 +197,8 @@ impl Control {
     /// Logs a change in a member's reachability. Nodes outside the topology are logged when they
     /// join.
     fn log_member_state(&self, node: &Node, member: &swim::Member) {
-        let topology_member =
-            self.member.state().and_then(|state| state.topology.member(member.id));
-        let Some(name) = topology_member.map(|topology_member| &topology_member.name) else {
+        let entry = self.member.state().and_then(|state| state.topology.member(member.id));
+        let Some(name) = entry.map(|entry| &entry.name) else {
             tracing::debug!(id = %member.id, state = ?member.state, "state change of a non-member node");
             return;
         };
@@ -228,18 +216,6 @@ impl Control {
     fn poll_state_writer(&mut self, context: &mut ControlContext<'_>) {
         if self.state_writer.take_done() {
             self.notify_member(context, Input::Persisted);
-        }
-    }
-
-    /// Handles the result of resolving a seed's host name.
-    fn on_resolved(
-        &mut self,
-        context: &mut ControlContext<'_>,
-        index: usize,
-        resolution: Result<Vec<SocketAddr>, String>,
-    ) {
-        if let Some(addresses) = self.seeds.resolved(index, resolution) {
-            self.notify_member(context, Input::Seeds(addresses));
         }
     }
 
@@ -266,17 +242,19 @@ impl Control {
                     let response = body::tagged(body::REPLY, &response.encode());
                     context.links.push(link, Kind::Consensus, response);
                 }
-                MemberOutput::Survey(via) => super::calls::survey(context.node, context.core, via),
+                MemberOutput::Survey(via) => super::calls::survey(context.node, via),
                 MemberOutput::State(state) => self.on_state(context.node, state),
                 MemberOutput::Done(tag, result) => {
-                    if let Some(callback) = self.callbacks.remove(&tag) {
-                        callback(result);
+                    if let Some(sender) = self.callbacks.remove(&tag) {
+                        // The receiver may have been dropped.
+                        let _ = sender.send(result);
                     }
                 }
                 MemberOutput::Installed(topology) => self.on_installed(context, topology),
                 MemberOutput::Lost => tracing::warn!(
-                    "this node's store differs from the one in the topology; it is recovering its data \
-                     from the other replicas, and rejoins read and consensus quorums key by key"
+                    "this node's store differs from the one in the topology; it is recovering its \
+                     data from the other replicas, and rejoins read and consensus quorums key by \
+                     key"
                 ),
                 MemberOutput::Changed(member) => {
                     self.log_member_state(context.node, &member);
@@ -299,8 +277,8 @@ impl Control {
                 MemberOutput::Conflict(address) => {
                     tracing::error!(
                         %address,
-                        "another process with this node's identity is running at this address; stopping. Two \
-                         nodes must not use copies of one data directory"
+                        "another process with this node's identity is running at this address; \
+                         stopping. Two nodes must not use copies of one data directory"
                     );
                     context.node.stop_for_conflict();
                 }
@@ -330,42 +308,36 @@ impl Control {
         }
         tracing::debug!(epoch = topology.epoch, "topology");
         let moving = topology.moving_count();
+        let now = context.now.at;
+        // Progress is measured from the last time that the count exceeded its starting value.
         let previous = self.moving_since.filter(|(_, count)| moving <= *count);
-        match (self.moving_since, previous, moving) {
-            (Some((since, count)), _, 0) => self.log_migration(context, since, count, false),
-            (None, _, 1..) => self.log_migration(context, context.now.at, moving, true),
+        match (self.moving_since, moving) {
+            (Some((started_at, count)), 0) => {
+                self.log_migration(context, count, Some(now.saturating_since(started_at)));
+            }
+            (None, 1..) => self.log_migration(context, moving, None),
             _ => {}
         }
-        self.moving_since = (moving > 0).then_some(previous.unwrap_or((context.now.at, moving)));
+        self.moving_since = (moving > 0).then_some(previous.unwrap_or((now, moving)));
         self.installed = Some(topology);
     }
 
-    /// Logs the start or completion of a slot migration. On completion, includes the bytes that
-    /// this node fetched.
-    fn log_migration(
-        &self,
-        context: &ControlContext<'_>,
-        since: Instant,
-        count: u16,
-        is_start: bool,
-    ) {
-        let elapsed = context.now.at.saturating_since(since);
-        let (handle, previous) =
-            (Handle::for_command(context.node), Arc::clone(&self.fetched_bytes_at_start));
+    /// Logs that a migration of `count` slots has started or, given `elapsed`, completed.
+    fn log_migration(&self, context: &ControlContext<'_>, count: u16, elapsed: Option<Duration>) {
+        let handle = Handle::for_command(context.node);
+        let baseline = Arc::clone(&self.fetched_bytes_at_start);
         context.tasks.spawn_detached(Priority::Background, async move {
             // Fails only when a core has stopped.
             let Ok(status) = Status::collect(&handle).await else { return };
             let fetched = status.metrics.comparisons.record_bytes;
-            let previous = previous.swap(fetched, Ordering::Relaxed);
-            let text = if is_start {
-                format!("migrating {count} of {SLOT_COUNT} slots")
-            } else {
-                let elapsed =
-                    Duration::from_millis(u64::try_from(elapsed.as_millis()).unwrap_or(0));
-                let (elapsed, bytes) =
-                    (humantime::format_duration(elapsed), fetched.saturating_sub(previous));
+            let bytes = fetched.saturating_sub(baseline.swap(fetched, Ordering::Relaxed));
+            let text = if let Some(elapsed) = elapsed {
+                let millis = u64::try_from(elapsed.as_millis()).unwrap_or(0);
+                let elapsed = humantime::format_duration(Duration::from_millis(millis));
                 let bytes = bytesize::ByteSize::b(bytes).display().iec();
                 format!("migrated {count} slots in {elapsed}; this node fetched {bytes}")
+            } else {
+                format!("migrating {count} of {SLOT_COUNT} slots")
             };
             handle.node().events().note(text);
         });
@@ -374,7 +346,7 @@ impl Control {
     /// Reads a batch of gossip datagrams. Drops those that fail authentication or come from a
     /// banned node.
     fn receive(&mut self, context: &mut ControlContext<'_>) {
-        let mut buffer = [0; 2_048];
+        let mut buffer = [0; DATAGRAM_BUFFER_BYTES];
         for _ in 0..BATCH_COUNT_MAX {
             let Some((len, from)) = self.datagrams.receive(&mut buffer) else { break };
             let local = Arc::clone(&self.local);
@@ -449,11 +421,8 @@ impl PeerHost {
         Some(result)
     }
 
-    /// Called when all cores have stopped accepting writes and reported if they hold any data.
-    pub(crate) fn surveyed(&mut self, via: ReplyTo, survey: Survey) {
-        self.with_control(|control, context| {
-            control.notify_member(context, Input::Surveyed(via, survey));
-        });
+    fn notify_member(&mut self, input: Input<'_>) {
+        self.with_control(|control, context| control.notify_member(context, input));
     }
 
     /// Checks if the write of the membership state has completed or failed.
@@ -461,49 +430,18 @@ impl PeerHost {
         self.with_control(Control::poll_state_writer);
     }
 
-    /// Called when a core has fetched all the data it was missing from its peers.
-    pub(super) fn on_caught_up(&mut self, core: usize, core_count: usize) {
-        self.with_control(|control, context| {
-            control.notify_member(context, Input::CaughtUp { core, core_count });
-        });
-    }
-
     /// Called when the store with the ID `store` has lost acknowledged data.
     pub(super) fn on_data_loss_suspected(&mut self, store: u64) {
         let cluster = self.state().node.cluster_node();
         let Some(store) = cluster.and_then(|cluster| cluster.lose_store(store)) else { return };
+        self.notify_member(Input::DataLossSuspected(store));
+    }
+
+    /// Proposes the topology change that `input` builds. `sender` receives the outcome.
+    pub(super) fn propose(&mut self, input: impl FnOnce(Tag) -> Input<'static>, sender: Callback) {
         self.with_control(|control, context| {
-            control.notify_member(context, Input::DataLossSuspected(store));
-        });
-    }
-
-    /// Called when a core has finished fetching slots that are migrating to this node.
-    pub(super) fn on_filled(&mut self, filled: Vec<Filled>) {
-        self.with_control(|control, context| control.notify_member(context, Input::Filled(filled)));
-    }
-
-    /// Called when a core has completed anti-entropy for a round of tombstone garbage collection.
-    pub(super) fn on_settled(&mut self, core: usize, core_count: usize, settled: Settled) {
-        self.with_control(|control, context| {
-            control.notify_member(context, Input::Settled { core, core_count, settled });
-        });
-    }
-
-    /// Proposes a topology change. `callback` receives the outcome.
-    pub(crate) fn change_request(&mut self, change: Change, callback: Callback) {
-        self.submit_change(|tag| Input::ChangeRequest(tag, change), callback);
-    }
-
-    /// As `change_request`, even if acknowledged writes are lost by the change.
-    pub(crate) fn request_with_loss(&mut self, change: Change, callback: Callback) {
-        self.submit_change(|tag| Input::ChangeRequestWithLoss(tag, change), callback);
-    }
-
-    fn submit_change(&mut self, input: impl FnOnce(Tag) -> Input<'static>, callback: Callback) {
-        self.with_control(|control, context| {
-            let tag = Tag(control.next_tag);
-            control.next_tag += 1;
-            control.callbacks.insert(tag, callback);
+            let tag = control.allocate_tag();
+            control.callbacks.insert(tag, sender);
             control.notify_member(context, input(tag));
         });
     }
@@ -514,27 +452,17 @@ impl PeerHost {
         index: usize,
         resolution: Result<Vec<SocketAddr>, String>,
     ) {
-        self.with_control(|control, context| control.on_resolved(context, index, resolution));
-    }
-
-    /// Probes an address at which this node's own key was seen, to detect a duplicate node.
-    pub(super) fn probe_duplicate(&mut self, address: SocketAddr) {
         self.with_control(|control, context| {
-            control.notify_member(context, Input::DuplicateIdentity(address));
+            if let Some(addresses) = control.seeds.resolved(index, resolution) {
+                control.notify_member(context, Input::Seeds(addresses));
+            }
         });
     }
+}
 
-    /// Called when a member of a cluster connects while this node belongs to none.
-    pub(super) fn on_cluster_discovered(&mut self, from: SocketAddr, epoch: Epoch) {
-        self.with_control(|control, context| {
-            control.notify_member(context, Input::Heard(from, epoch));
-        });
-    }
-
-    /// Notifies the other members that this node is leaving.
-    pub(crate) fn leave(&mut self) {
-        self.with_control(|control, context| control.notify_member(context, Input::Leave));
-    }
+/// Posts an input to the membership state machine. Returns `false` if the mailbox is full.
+pub(super) fn try_notify(node: &Node, input: Input<'static>) -> bool {
+    try_post(node, move |host| host.notify_member(input))
 }
 
 /// Posts work to the control core. Returns `false` if its mailbox is full.

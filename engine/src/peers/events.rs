@@ -26,7 +26,6 @@ impl Event {
     }
 }
 
-/// The most recent events.
 #[derive(Debug, Default)]
 pub(crate) struct Events(Mutex<VecDeque<Event>>);
 

@@ -1,8 +1,10 @@
 //! The interface through which `peers` accesses the core that runs its connections.
 
+use gridkv_core::dispatch::Replication;
 use gridkv_net::ring::DataRing;
 
 use super::Cluster;
+use super::control::Control;
 use crate::runtime::mailbox::{Call, CallTarget, Message};
 use crate::runtime::plugin::Driver;
 use crate::runtime::state::CoreState;
@@ -19,6 +21,16 @@ pub(crate) trait PeerDriver: Driver {
 pub(crate) type PeerHost = dyn PeerDriver;
 
 impl PeerHost {
+    /// Returns `None` outside a cluster.
+    pub(super) fn replication(&self) -> Option<&Replication> {
+        self.state().core.replication.as_deref()
+    }
+
+    /// Returns `None` on any core but the control core.
+    pub(super) fn control(&self) -> Option<&Control> {
+        self.cluster()?.control.as_deref()
+    }
+
     pub(super) fn cluster_mut(&mut self) -> &mut Cluster {
         self.peer_parts().1.expect("the node is in a cluster")
     }

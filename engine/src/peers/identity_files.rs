@@ -1,7 +1,7 @@
 //! A node's identity on disk.
 //!
 //! ```text
-//! DIR/identity.key    the secret key: 64 hexadecimal digits and a line feed; owner-only permissions
+//! DIR/identity.key    the secret key: 64 hexadecimal digits and a line feed; mode 0600
 //! DIR/identity.cert   the certificate signed by the cluster key, on one line; not secret
 //! DIR/identity.*.tmp  a file being written, named after the process ID
 //! ```
@@ -92,10 +92,6 @@ pub fn first_store(directory_id: &str) -> u64 {
 
 /// Loads the identity of a data directory, creating it if missing. If two processes create one
 /// concurrently, both get the one that was created first.
-///
-/// # Errors
-///
-/// [`IdentityError`].
 pub fn load_or_create(directory: &Path) -> Result<Identity, IdentityError> {
     let path = key_path(directory);
     if let Some(identity) = load_key(&path)? {
@@ -110,10 +106,6 @@ pub fn load_or_create(directory: &Path) -> Result<Identity, IdentityError> {
 }
 
 /// Loads a key pair from its secret key file. Returns `None` if the file does not exist.
-///
-/// # Errors
-///
-/// [`IdentityError`].
 pub fn load_key(path: &Path) -> Result<Option<Identity>, IdentityError> {
     let Some(text) = read(path)? else { return Ok(None) };
     let secret = hex::decode::<KEY_BYTES>(text.trim());
@@ -122,10 +114,7 @@ pub fn load_key(path: &Path) -> Result<Option<Identity>, IdentityError> {
 }
 
 /// Generates a key pair and writes its secret to `path`. Creates the parent directory if missing.
-///
-/// # Errors
-///
-/// [`IdentityError`], including when the file already exists.
+/// Fails with [`IdentityError::Exists`] instead of overwriting a file.
 pub fn create_key(path: &Path) -> Result<Identity, IdentityError> {
     let identity = Identity::from_secret(random_secret()?);
     make_directory(parent_of(path))?;
@@ -146,10 +135,6 @@ pub fn create_key(path: &Path) -> Result<Identity, IdentityError> {
 }
 
 /// Loads the certificate of a data directory, if it has one.
-///
-/// # Errors
-///
-/// [`IdentityError`].
 pub fn load_certificate(directory: &Path) -> Result<Option<Certificate>, IdentityError> {
     let path = certificate_path(directory);
     let Some(text) = read(&path)? else { return Ok(None) };
@@ -157,10 +142,6 @@ pub fn load_certificate(directory: &Path) -> Result<Option<Certificate>, Identit
 }
 
 /// Writes a certificate to a data directory, replacing any existing one.
-///
-/// # Errors
-///
-/// [`IdentityError`].
 pub fn store_certificate(directory: &Path, certificate: &Certificate) -> Result<(), IdentityError> {
     let path = certificate_path(directory);
     let temporary = write_temporary(&path, &format!("{certificate}\n"), PUBLIC_MODE)?;
@@ -168,12 +149,8 @@ pub fn store_certificate(directory: &Path, certificate: &Certificate) -> Result<
     sync_directory(directory)
 }
 
-/// Reads a file of shared cluster secrets.
-///
-/// # Errors
-///
-/// [`IdentityError`], including when the file is missing or is not a regular file. Reading a pipe
-/// could block forever.
+/// Reads the first KiB of a file of shared cluster secrets. Fails unless it is an existing regular
+/// file, because reading a pipe could block forever.
 pub fn load_secret(path: &Path) -> Result<String, IdentityError> {
     if std::fs::metadata(path).is_ok_and(|it| !it.is_file()) {
         return Err(io_error("read", path)(io::Error::other("it is not a regular file")));
@@ -224,7 +201,6 @@ fn write_temporary(path: &Path, text: &str, mode: u32) -> Result<PathBuf, Identi
     Ok(temporary)
 }
 
-/// Creates a directory and its parents with owner-only permissions.
 fn make_directory(path: &Path) -> Result<(), IdentityError> {
     if path.is_dir() {
         return Ok(());

@@ -1,7 +1,7 @@
 //! One connection to a peer, either dialled or accepted, and its states.
 //!
 //! ```text
-//!   dialled:   Waiting -> Connecting -> Handshaking -> Open -> Waiting ...
+//!   dialled:   Backoff -> Connecting -> Handshaking -> Open -> Backoff ...
 //!   accepted:                           Handshaking -> Open -> removed
 //! ```
 
@@ -31,7 +31,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of bytes queued on a link. Further messages are dropped.
 pub(super) const WAITING_BYTES_MAX: usize = 64 << 20;
 
-// The destination of an outgoing link.
+/// The destination of an outgoing link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Target {
     /// The member expected at the address, or `None` for any node.
@@ -51,7 +51,6 @@ impl Target {
 }
 
 impl From<Place> for Target {
-    /// Targets one shard of a member.
     fn from(place: Place) -> Self {
         Self { node: Some(place.node), address: place.address, shard: place.shard }
     }
@@ -82,7 +81,6 @@ pub(super) struct Link {
     /// Queued commands for the peer, and queued replies to the peer's commands.
     commands: Batches,
     command_replies: Batches,
-    /// Other queued frames.
     pub(super) others: Vec<(Kind, Vec<u8>)>,
     /// The final handshake message, not yet sent, and the seal for the frames that follow it.
     pub(super) final_handshake_message: Option<Vec<u8>>,
@@ -118,7 +116,7 @@ impl Link {
             state,
             reader: FrameReader::default(),
             writer: FrameWriter::default(),
-            messages: Batches::of_messages(),
+            messages: Batches::default(),
             commands: Batches::of_bodies(body::REQUEST),
             command_replies: Batches::of_bodies(body::REPLY),
             others: Vec::new(),
@@ -151,6 +149,10 @@ impl Link {
         self.failures > 0 && !self.is_open()
     }
 
+    pub(super) fn is_full(&self) -> bool {
+        self.waiting_bytes() > WAITING_BYTES_MAX
+    }
+
     pub(super) fn waiting_bytes(&self) -> usize {
         let commands = self.commands.waiting_bytes() + self.command_replies.waiting_bytes();
         self.messages.waiting_bytes()
@@ -174,9 +176,11 @@ impl Link {
         true
     }
 
-    /// Queues a command or a reply to one. Returns `false` if it is too large for a frame.
-    pub(super) fn push_command(&mut self, entry: &[u8], is_reply: bool) -> bool {
-        let batches = if is_reply { &mut self.command_replies } else { &mut self.commands };
+    /// Queues a command (`tag` is [`body::REQUEST`]) or its reply ([`body::REPLY`]). Returns
+    /// `false` if it is too large for a frame.
+    pub(super) fn push_command(&mut self, tag: u8, entry: &[u8]) -> bool {
+        let batches =
+            if tag == body::REPLY { &mut self.command_replies } else { &mut self.commands };
         let Some(frame) = batches.frame_for(entry.len()) else { return false };
         frame.extend_from_slice(entry);
         self.traffic.messages_out += 1;
@@ -196,26 +200,16 @@ impl Link {
     /// backoff.
     pub(super) fn fail(&mut self, now: Instant) {
         let backoff = BACKOFF_MIN * (1 << self.failures.min(5));
-        self.failures += 1;
-        self.state = LinkState::Waiting(now + backoff.min(BACKOFF_MAX));
-        self.reader = FrameReader::default();
-        self.writer = FrameWriter::default();
-        self.messages = Batches::of_messages();
-        self.commands = Batches::of_bodies(body::REQUEST);
-        self.command_replies = Batches::of_bodies(body::REPLY);
-        self.others.clear();
-        self.final_handshake_message = None;
-        self.seal_after_handshake = None;
-        self.peer = None;
-        self.proven_key = None;
-        self.secure = None;
+        let state = LinkState::Waiting(now + backoff.min(BACKOFF_MAX));
+        *self = Self {
+            failures: self.failures + 1,
+            traffic: self.traffic,
+            receive_seal: self.receive_seal,
+            ..Self::new(self.target, self.address, self.shard, state)
+        };
     }
 
     /// Decrypts received bytes if the link uses TLS.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason why decryption failed.
     pub(super) fn unseal<'b>(&mut self, bytes: &'b [u8]) -> Result<Cow<'b, [u8]>, String> {
         let Some(secure) = &mut self.secure else { return Ok(Cow::Borrowed(bytes)) };
         let mut plaintext = Vec::with_capacity(bytes.len());
@@ -239,13 +233,8 @@ impl Link {
     /// Writes the queued handshake messages. Other frames stay queued until the handshake
     /// completes.
     pub(super) fn write_handshake(&mut self, wall_ms: u64, out: &mut Vec<u8>) {
-        let others = std::mem::take(&mut self.others);
-        let (handshake_frames, rest) =
-            others.into_iter().partition(|(kind, _)| *kind == Kind::Handshake);
-        self.others = rest;
-        let handshake_frames: Vec<(Kind, Vec<u8>)> = handshake_frames;
-        let last = self.final_handshake_message.take();
-        for body in handshake_frames.into_iter().map(|(_, body)| body).chain(last) {
+        let queued = self.others.extract_if(.., |(kind, _)| *kind == Kind::Handshake);
+        for body in queued.map(|(_, body)| body).chain(self.final_handshake_message.take()) {
             body::write(&mut self.writer, Kind::Handshake, wall_ms, &body, out);
         }
         if let Some(seal) = self.seal_after_handshake.take() {

@@ -8,7 +8,6 @@ use gridkv_cluster::wire::preamble::CONTROL;
 
 use super::link::Link;
 
-/// A problem with a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Problem {
     Unreachable,
@@ -33,7 +32,7 @@ impl LinkLog {
         self.latest = Some((target.address, why.to_owned()));
         // A shard link is redialled promptly and its first failure may be just a restart. Control
         // links are discarded on failure, so they have no failure count.
-        let should_log = link.failures > 0 || target.shard == CONTROL && !link.is_open();
+        let should_log = link.failures > 0 || (target.shard == CONTROL && !link.is_open());
         let should_log = should_log && !is_nowhere(target.address);
         if should_log && self.record(target.address, Problem::Unreachable) {
             tracing::warn!(address = %target.address, why, "peer is unreachable");
@@ -58,11 +57,10 @@ impl LinkLog {
 
     /// Called when a handshake has succeeded.
     pub(super) fn on_connected(&mut self, address: SocketAddr) {
-        self.logged.retain(|(it, _)| *it != address);
-        self.latest.take_if(|(it, _)| *it == address);
+        self.logged.retain(|(peer, _)| *peer != address);
+        self.latest.take_if(|(peer, _)| *peer == address);
     }
 
-    /// Returns the latest problem with a dialled peer.
     pub(super) fn latest(&self) -> Option<String> {
         self.latest.as_ref().map(|(address, why)| format!("{address}: {why}"))
     }

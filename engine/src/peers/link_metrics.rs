@@ -10,7 +10,6 @@ use gridkv_net::ring::DataRing;
 use serde::Serialize;
 
 use super::links::Links;
-use crate::runtime::sockets::pre_auth::Rules;
 
 /// Traffic counters of one or more links.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -37,7 +36,6 @@ pub(crate) struct PeerMetrics {
     pub(crate) traffic: Traffic,
     /// Number of open links.
     pub(crate) link_count: u64,
-    /// Bytes queued for sending.
     pub(crate) queued_bytes: u64,
     /// The highest smoothed round-trip time of any link.
     pub(crate) round_trip: Option<Duration>,
@@ -82,6 +80,7 @@ pub(crate) struct ClusterMetrics {
     pub(crate) replication: Stats,
     pub(crate) op_count: u64,
     pub(crate) promise_count: u64,
+    /// Writes that can no longer be resent to the peers that missed them.
     pub(crate) lost_count: u64,
     pub(crate) bytes_in: u64,
     pub(crate) bytes_out: u64,
@@ -97,18 +96,25 @@ pub(crate) struct ClusterMetrics {
     pub(crate) comparisons: anti_entropy::Stats,
 }
 
-/// Maximum number of unauthenticated connections per step, in total and per address.
-const UNAUTHENTICATED_COUNT_MAX: usize = 256;
-const COUNT_PER_ADDRESS: usize = 128;
-/// Time allowed for the first bytes when slots are scarce. A peer sends them as soon as it has
-/// connected.
-const SILENCE_MAX: Duration = Duration::from_millis(300);
-/// Returns the limits for unauthenticated peers, with `auth_timeout` as the timeout of each step.
-pub(super) const fn rules(auth_timeout: Duration) -> Rules {
-    Rules {
-        count_max: UNAUTHENTICATED_COUNT_MAX,
-        count_per_address: COUNT_PER_ADDRESS,
-        first_bytes_timeout: SILENCE_MAX,
-        auth_timeout,
+impl ClusterMetrics {
+    pub(super) fn merge(&mut self, other: &Self) {
+        self.replication.add(&other.replication);
+        self.op_count += other.op_count;
+        self.promise_count += other.promise_count;
+        self.lost_count += other.lost_count;
+        self.bytes_in += other.bytes_in;
+        self.bytes_out += other.bytes_out;
+        self.frames_in += other.frames_in;
+        self.frames_out += other.frames_out;
+        self.refused += other.refused;
+        self.forwarded_count += other.forwarded_count;
+        self.datagrams_refused += other.datagrams_refused;
+        self.evicted += other.evicted;
+        self.comparisons.add(&other.comparisons);
+        // Only the control core runs SWIM.
+        if other.swim != swim::Stats::default() {
+            self.swim = other.swim;
+            self.local_health = other.local_health;
+        }
     }
 }

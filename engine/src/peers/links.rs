@@ -7,7 +7,7 @@
 //!
 //! # Invariants
 //!
-//! - Queues are bounded: a message is rejected if its link holds over [`WAITING_BYTES_MAX`] or it
+//! - Queues are bounded: a message is rejected if its link [is full](Link::is_full) or the message
 //!   is too large for a frame. The sender is notified that it will not arrive.
 //! - Unauthenticated connections are read only for the handshake, last at most
 //!   [`Carrier::connect_timeout`], and are limited in number: see [`arrivals`](super::arrivals).
@@ -21,8 +21,8 @@ use gridkv_cluster::identity::{
     Handshake, Hello, Local, Peer, PublicKey, Reason, Refusal, Security, Step, Trust,
 };
 use gridkv_cluster::model::MemberId;
-use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::topology::Epoch;
+use gridkv_cluster::topology::{Epoch, Topology};
+use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{BODY_BYTES_MAX, Kind, Seal};
 use gridkv_cluster::wire::message::{self, DecodeError, Message, PeerRequest, Reply, ReplyKind};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
@@ -31,10 +31,10 @@ use gridkv_core::dispatch::Place;
 use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{ConnectionId, DataRing};
 
-use super::link::{Link, LinkState, Target, WAITING_BYTES_MAX};
+use super::link::{Link, LinkState, Target};
 use super::link_log::LinkLog;
-use super::transport::Carrier;
-use crate::peers::link_metrics::{ClusterMetrics, Traffic, rules};
+use super::link_metrics::{ClusterMetrics, Traffic};
+use super::transport::{Carrier, pre_auth_limits};
 use crate::runtime::sockets::pre_auth::UnidentifiedPeers;
 
 /// Time allowed for sending the rejection reason to a peer before closing.
@@ -60,7 +60,6 @@ pub(crate) struct Links {
     next_id: u32,
     /// Traffic totals of closed links, by member.
     pub(super) closed_link_traffic: BTreeMap<NodeId, Traffic>,
-    /// Links with data to send.
     queue: Vec<LinkId>,
     /// Connections that will be closed once their final data has been sent.
     closing: Vec<(ConnectionId, Instant)>,
@@ -76,10 +75,10 @@ pub(crate) struct Links {
     /// and those that the members last reported.
     stores: BTreeMap<NodeId, u64>,
     reported_stores: BTreeMap<NodeId, u64>,
-    /// Banned nodes.
+    /// Nodes whose keys are revoked, in the topology or locally.
     revoked: BTreeSet<MemberId>,
     /// Keys revoked through this node.
-    pub(super) ban: BTreeSet<PublicKey>,
+    pub(super) local_bans: BTreeSet<PublicKey>,
     link_log: LinkLog,
     /// An address where this node's own key was seen.
     pub(super) duplicate_at: Option<SocketAddr>,
@@ -101,7 +100,7 @@ impl Links {
         Self {
             local,
             hello,
-            unauthenticated: UnidentifiedPeers::new(rules(carrier.connect_timeout)),
+            unauthenticated: UnidentifiedPeers::new(pre_auth_limits(carrier.connect_timeout)),
             carrier,
             links: BTreeMap::new(),
             unopened: BTreeSet::new(),
@@ -118,7 +117,7 @@ impl Links {
             stores: BTreeMap::new(),
             reported_stores: BTreeMap::new(),
             revoked: BTreeSet::new(),
-            ban: BTreeSet::new(),
+            local_bans: BTreeSet::new(),
             link_log: LinkLog::default(),
             duplicate_at: None,
             discovered_cluster: None,
@@ -130,33 +129,29 @@ impl Links {
         }
     }
 
-    /// Applies a topology change and closes links to removed members. `own` is the first and last
-    /// token of this core.
-    pub(super) fn set_topology(
-        &mut self,
-        cluster_state: &ClusterState,
-        own: Option<(Token, Token)>,
-    ) {
-        self.hello.epoch = cluster_state.topology.epoch;
-        self.hello.cluster_id = cluster_state.topology.cluster;
-        let members = &cluster_state.topology.members;
+    /// Applies a topology change and closes links to removed members. `token_range` is the first
+    /// and last token of this core.
+    pub(super) fn set_topology(&mut self, topology: &Topology, own: Option<(Token, Token)>) {
+        self.hello.epoch = topology.epoch;
+        self.hello.cluster_id = topology.cluster;
+        let members = &topology.members;
         self.nodes = members.iter().map(|it| (it.id(), it.node())).collect();
         self.addresses = members.iter().map(|it| it.address).collect();
         self.stores = members.iter().map(|it| (it.node(), it.store)).collect();
         let is_member = |node: &NodeId| members.iter().any(|it| it.node() == *node);
         self.closed_link_traffic.retain(|node, _| is_member(node));
-        self.revoked =
-            cluster_state.topology.revoked.iter().map(|key| PublicKey(*key).id()).collect();
-        self.revoked.extend(self.ban.iter().map(PublicKey::id));
+        self.revoked = topology.revoked.iter().map(|key| PublicKey(*key).id()).collect();
+        self.revoked.extend(self.local_bans.iter().map(PublicKey::id));
         self.close_revoked_links();
-        let address_of = |node| cluster_state.topology.by_node(node).map(|member| member.address);
-        let is_obsolete =
-            |it: &&Target| it.node.is_some_and(|node| address_of(node) != Some(it.address));
-        let obsolete: Vec<Target> = self.by_target.keys().filter(is_obsolete).copied().collect();
-        for target in obsolete {
-            let id = self.by_target.remove(&target).expect("the link exists");
-            self.obsolete.push(id);
-        }
+        let address_of = |node| topology.by_node(node).map(|member| member.address);
+        self.by_target.retain(|target, id| {
+            let is_current =
+                target.node.is_none_or(|node| address_of(node) == Some(target.address));
+            if !is_current {
+                self.obsolete.push(*id);
+            }
+            is_current
+        });
         // Dial eagerly, so that unreachable peers are known before there is anything to send.
         let Some((first, last)) = own else { return };
         let own_address = self.hello.address;
@@ -169,7 +164,7 @@ impl Links {
 
     /// Bans a key on this core, regardless of the committed topology.
     pub(super) fn ban(&mut self, key: PublicKey) {
-        self.ban.insert(key);
+        self.local_bans.insert(key);
         self.revoked.insert(key.id());
         self.close_revoked_links();
     }
@@ -192,10 +187,7 @@ impl Links {
     pub(super) fn trust(&mut self, local: &Arc<Local>) {
         self.local = Arc::clone(local);
         let Security::Sign(Trust::Keys(keys)) = &local.security else { return };
-        let trusted: BTreeSet<MemberId> = keys.iter().map(PublicKey::id).collect();
-        let is_untrusted = |link: &Link| link.peer.is_some_and(|peer| !trusted.contains(&peer));
-        let untrusted = self.links.iter().filter(|(_, link)| is_untrusted(link));
-        self.outdated.extend(untrusted.map(|(id, _)| *id));
+        self.retain_peers(&keys.iter().map(PublicKey::id).collect());
     }
 
     /// Sets this node's store ID. If it changed, all links reconnect so that peers learn it from
@@ -211,7 +203,6 @@ impl Links {
         self.carrier.tls.is_some()
     }
 
-    /// Adds the link counters to `metrics`.
     pub(super) fn count(&self, metrics: &mut ClusterMetrics) {
         metrics.bytes_in += self.bytes_in;
         metrics.bytes_out += self.bytes_out;
@@ -229,8 +220,8 @@ impl Links {
     }
 
     pub(crate) fn of_connection(&self, connection: ConnectionId) -> Option<LinkId> {
-        let entry = self.by_slot.get(connection.slot())?.as_ref()?;
-        (entry.0 == connection).then_some(entry.1)
+        let (registered, id) = (*self.by_slot.get(connection.slot())?)?;
+        (registered == connection).then_some(id)
     }
 
     /// Queues a link that has TLS output to send.
@@ -255,7 +246,7 @@ impl Links {
     /// Returns two sets of nodes. The first cannot count towards a quorum: they have no open link,
     /// or their store ID differs from the topology because they lost data. The second have a
     /// failing link, so messages to them would be lost.
-    pub(super) fn unopened(&self) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
+    pub(super) fn unavailable_nodes(&self) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
         let (mut unopened, mut failing) = (BTreeSet::new(), BTreeSet::new());
         for link in self.unopened.iter().filter_map(|id| self.links.get(id)) {
             let target = link.target.filter(|target| target.shard != CONTROL);
@@ -270,7 +261,6 @@ impl Links {
         (unopened, failing)
     }
 
-    /// Returns true if a member has this IP address.
     pub(super) fn is_known(&self, ip: IpAddr) -> bool {
         let ip = ip.to_canonical();
         let first = SocketAddr::new(ip, 0);
@@ -278,7 +268,6 @@ impl Links {
         next.is_some_and(|address| address.ip() == ip)
     }
 
-    /// Returns the time of the earliest link timer.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let closing = self.closing.iter().map(|(_, at)| *at);
         let links = self.unopened.iter().filter_map(|id| self.links.get(id)?.due_at());
@@ -290,8 +279,8 @@ impl Links {
     /// Queues a request on the link to a peer's shard. Returns `false` if it will not arrive.
     pub(super) fn send(&mut self, to: Place, peer_request: PeerRequest, archive: &[u8]) -> bool {
         let id = self.dial(to.into());
-        let link = self.links.get_mut(&id).expect("the link exists");
-        if link.is_failing() || link.waiting_bytes() > WAITING_BYTES_MAX {
+        let link = self.links.get_mut(&id).expect("dial creates the link");
+        if link.is_failing() || link.is_full() {
             return false;
         }
         let was_empty = link.waiting_bytes() == 0;
@@ -305,7 +294,7 @@ impl Links {
     /// Queues a reply on the link that carried the request, if that link still exists.
     pub(super) fn reply(&mut self, id: LinkId, reply: Reply, record: &[u8]) {
         let Some(link) = self.links.get_mut(&id) else { return };
-        if !link.is_open() || link.waiting_bytes() > WAITING_BYTES_MAX {
+        if !link.is_open() || link.is_full() {
             return;
         }
         let was_empty = link.waiting_bytes() == 0;
@@ -315,10 +304,6 @@ impl Links {
     }
 
     /// Rejects all requests in a frame because of an epoch mismatch. The peer retries them.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the frame cannot be decoded.
     pub(super) fn refuse_all(&mut self, id: LinkId, body: &[u8]) -> Result<(), DecodeError> {
         let kind = ReplyKind::Refused { epoch: 0, reason: message::Reason::Epoch };
         for message in message::read(body) {
@@ -332,11 +317,11 @@ impl Links {
     /// Queues a command on the link to a peer's shard. Returns `false` if it will not arrive.
     pub(super) fn send_command(&mut self, to: Place, entry: &[u8]) -> bool {
         let id = self.dial(to.into());
-        let link = self.links.get_mut(&id).expect("the link exists");
-        if link.is_failing() || link.waiting_bytes() > WAITING_BYTES_MAX {
+        let link = self.links.get_mut(&id).expect("dial creates the link");
+        if link.is_failing() || link.is_full() {
             return false;
         }
-        let is_queued = link.push_command(entry, false);
+        let is_queued = link.push_command(body::REQUEST, entry);
         self.queue.push(id);
         is_queued
     }
@@ -344,8 +329,8 @@ impl Links {
     /// Queues the reply to a command on the link that carried it, if that link still exists.
     pub(super) fn reply_command(&mut self, id: LinkId, entry: &[u8]) {
         let Some(link) = self.links.get_mut(&id) else { return };
-        if link.is_open() && link.waiting_bytes() <= WAITING_BYTES_MAX {
-            link.push_command(entry, true);
+        if link.is_open() && !link.is_full() {
+            link.push_command(body::REPLY, entry);
             self.queue.push(id);
         }
     }
@@ -358,7 +343,7 @@ impl Links {
     /// Queues a frame of any other kind. It is dropped if it is too large or the queue is full.
     pub(super) fn push(&mut self, id: LinkId, kind: Kind, body: Vec<u8>) {
         let Some(link) = self.links.get_mut(&id) else { return };
-        if link.waiting_bytes() > WAITING_BYTES_MAX || body.len() > CONTROL_FRAME_BYTES_MAX {
+        if link.is_full() || body.len() > CONTROL_FRAME_BYTES_MAX {
             return;
         }
         link.others.push((kind, body));
@@ -386,11 +371,10 @@ impl Links {
     }
 }
 
-/// A change of a link's state.
 #[derive(Debug)]
 pub(super) enum Change {
     Opened(LinkId),
-    /// Requests sent on the link will get no reply.
+    /// Requests sent on the link will get no reply. Has the member if it was a shard link.
     Lost(Option<NodeId>),
 }
 
@@ -406,12 +390,9 @@ impl Links {
     pub(super) fn run_timers(&mut self, ring: &mut DataRing, now: Instant) -> Vec<Change> {
         let mut changes = Vec::new();
         self.evict_expired(ring, now);
-        self.closing.retain(|(connection, at)| {
-            if *at <= now {
-                ring.close(*connection);
-            }
-            *at > now
-        });
+        for (connection, _) in self.closing.extract_if(.., |(_, at)| *at <= now) {
+            ring.close(connection);
+        }
         for id in std::mem::take(&mut self.obsolete) {
             if let Some(link) = self.remove(id) {
                 close(ring, &link, id);
@@ -425,26 +406,21 @@ impl Links {
         for id in std::mem::take(&mut self.outdated) {
             changes.extend(self.lose(ring, id, now));
         }
-        let due = |link: &Link| link.due_at().is_some_and(|at| at <= now);
-        let is_due = |id: &&LinkId| self.links.get(id).is_some_and(due);
+        let is_due =
+            |id: &&LinkId| self.links.get(id).and_then(Link::due_at).is_some_and(|at| at <= now);
         let due: Vec<LinkId> = self.unopened.iter().filter(is_due).copied().collect();
         for id in due {
-            let link = self.links.get(&id).expect("the link exists");
-            if matches!(link.state, LinkState::Waiting(_)) {
-                if let Err(error) = self.connect(ring, id, now) {
-                    self.log_failure(id, &error.to_string());
-                    changes.extend(self.lose(ring, id, now));
-                }
-            } else {
-                self.log_failure(id, "connection timed out");
-                changes.extend(self.lose(ring, id, now));
+            if !matches!(self.links[&id].state, LinkState::Waiting(_)) {
+                changes.extend(self.fail(ring, id, now, "connection timed out"));
+            } else if let Err(error) = self.connect(ring, id, now) {
+                changes.extend(self.fail(ring, id, now, &error.to_string()));
             }
         }
         changes
     }
 
     fn connect(&mut self, ring: &mut DataRing, id: LinkId, now: Instant) -> std::io::Result<()> {
-        let link = self.links.get_mut(&id).expect("the caller has looked it up");
+        let link = self.links.get_mut(&id).expect("the link exists");
         let dialled = self.carrier.streams.dial(link.address)?;
         ring.watch(Arc::clone(&dialled.socket), dialled.ready, id.0);
         link.state = LinkState::Connecting(dialled.socket, now + self.carrier.connect_timeout);
@@ -459,23 +435,15 @@ impl Links {
         now: Instant,
     ) -> Option<Change> {
         let link = self.links.get_mut(&id)?;
-        if !matches!(link.state, LinkState::Connecting(..)) {
-            return None;
-        }
+        let LinkState::Connecting(socket, _) = &link.state else { return None };
+        let socket = Arc::clone(socket);
+        // Drop the link's reference, because `finish_dial` needs the only one.
+        link.state = LinkState::Waiting(now);
         let target = link.target.expect("only dialled links connect");
-        let LinkState::Connecting(socket, _) =
-            std::mem::replace(&mut link.state, LinkState::Waiting(now))
-        else {
-            unreachable!("the link's state was matched")
-        };
-        let is_encrypted = self.is_encrypted();
-        let preamble = Preamble::new(target.shard, is_encrypted);
+        let preamble = Preamble::new(target.shard, self.is_encrypted());
         let socket = match self.carrier.finish_dial(socket, preamble) {
             Ok(socket) => socket,
-            Err(error) => {
-                self.log_failure(id, &error.to_string());
-                return self.lose(ring, id, now);
-            }
+            Err(error) => return self.fail(ring, id, now, &error.to_string()),
         };
         let proven_key = self.carrier.proven_key(&socket);
         let connection = ring.adopt(socket);
@@ -492,11 +460,7 @@ impl Links {
         None
     }
 
-    /// Handles one handshake message.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason for rejecting the peer.
+    /// Handles one handshake message. The error is the reason for rejecting the peer.
     pub(super) fn on_handshake(
         &mut self,
         id: LinkId,
@@ -554,7 +518,7 @@ impl Links {
         if self.revoked.contains(&peer.id) {
             return Err(Refusal::Revoked.to_string());
         }
-        let link = self.links.get_mut(&id).expect("the caller has looked it up");
+        let link = self.links.get_mut(&id).expect("the link exists");
         if link.target.is_some_and(|target| target.node.is_some() && target.node != node) {
             return Err("the node at this address is not the expected member".to_owned());
         }
@@ -570,10 +534,9 @@ impl Links {
             self.queue.push(id);
         }
         let (send, receive) = match &peer.keys {
-            // Encryption already authenticates the data.
-            Some(_) if is_encrypted => (Seal::Checksum, Seal::Checksum),
-            None => (Seal::Checksum, Seal::Checksum),
-            Some(keys) => (Seal::Key(keys.send), Seal::Key(keys.receive)),
+            Some(keys) if !is_encrypted => (Seal::Key(keys.send), Seal::Key(keys.receive)),
+            // Either authentication is off, or encryption already authenticates the data.
+            _ => (Seal::Checksum, Seal::Checksum),
         };
         link.receive_seal = receive;
         link.seal_after_handshake = Some(send);
@@ -637,11 +600,16 @@ impl Links {
         self.link_log.latest()
     }
 
-    /// Logs why a peer is unreachable.
-    pub(super) fn log_failure(&mut self, id: LinkId, reason: &str) {
-        if let Some(link) = self.links.get(&id) {
-            self.link_log.on_failure(link, reason);
-        }
+    /// Logs why a peer is unreachable and disconnects it.
+    pub(super) fn fail(
+        &mut self,
+        ring: &mut DataRing,
+        id: LinkId,
+        now: Instant,
+        reason: &str,
+    ) -> Option<Change> {
+        self.link_log.on_failure(self.links.get(&id)?, reason);
+        self.lose(ring, id, now)
     }
 
     /// Logs why a handshake failed.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   core 0                                         every core
-//!   SWIM, consensus <-- UDP, control links         coordinator, replicas <-- links to peers' shards
+//!   SWIM, consensus <-- UDP, control links         coordinator, replicas <-- shard links
 //!        |                                               ^
 //!        +------------- cluster state -------------------+
 //! ```
@@ -79,11 +79,9 @@ const OP_BYTES_MAX: usize = 256 << 20;
 /// An event on a peer's connection.
 #[derive(Debug)]
 pub(crate) enum LinkEvent {
-    /// Data has arrived.
     Received(Received),
     /// The peer closed the connection, or it failed.
     Ended(ConnectionId),
-    /// Queued data has been sent.
     Sent,
 }
 
@@ -92,13 +90,12 @@ pub(crate) struct Cluster {
     pub(crate) links: Links,
     /// Present only on the control core.
     pub(crate) control: Option<Box<Control>>,
-    /// The pub/sub announcer, also only on the control core, and a flag that is set if it has
-    /// received a peer message since it last ran.
+    /// Announces this node's subscriptions to its peers. Present only on the control core.
     announcer: Option<Announcer>,
+    /// True if the announcer has received a peer message since it last ran.
     has_announcer_input: bool,
     /// Tokens of the descriptors that the data ring has reported as ready.
     pub(crate) ready: Vec<u32>,
-    /// Events on connections to other nodes.
     pub(crate) events: Vec<LinkEvent>,
 }
 
@@ -115,7 +112,6 @@ impl Cluster {
         }
     }
 
-    /// Returns true if the announcer has work to do.
     #[inline]
     pub(crate) fn has_changes(&self, directory: &Directory) -> bool {
         self.announcer
@@ -123,14 +119,12 @@ impl Cluster {
             .is_some_and(|it| self.has_announcer_input || it.has_changes(directory))
     }
 
-    /// Returns the time of the next timer.
     pub(crate) fn due_at(&self) -> Option<Instant> {
         let control = self.control.as_ref().and_then(|control| control.due_at());
         [self.links.due_at(), control].into_iter().flatten().min()
     }
 }
 
-/// Builds the configuration of the node's coordinators.
 fn coordinator_config(options: &ClusterConfig) -> Config {
     Config {
         request_timeout: options.request_timeout,
@@ -143,7 +137,6 @@ fn coordinator_config(options: &ClusterConfig) -> Config {
 }
 
 impl ClusterConfig {
-    /// Returns the configured sizes of the read and write quorums.
     pub(crate) const fn quorums(&self) -> Quorums {
         Quorums { write: self.write_quorum, read: self.read_quorum }
     }

@@ -4,12 +4,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use gridkv_cluster::Token;
+use gridkv_cluster::member::Input;
 use gridkv_core::dispatch::ReplicationSetup;
 use gridkv_core::error::Error;
 use gridkv_storage::KeyRange;
 
-use super::host::PeerHost;
-use super::redis_view::ReplicaCounts;
 use super::start::ClusterNode;
 use super::status::{MemberStatus, Status, non_member_reason};
 use super::{backup, calls, control, scan};
@@ -38,16 +37,16 @@ impl Cluster for Operations {
     fn members<'a>(&self, handle: &'a Handle) -> Pending<'a, Result<Vec<ClusterMember>, Error>> {
         Box::pin(async {
             let members = Status::collect(handle).await?.members.into_iter();
-            let start_draining = |it: MemberStatus| ClusterMember {
-                name: it.id,
-                address: it.address,
-                clients: it.clients,
-                zone: it.zone,
-                state: it.state,
-                share: it.share,
-                is_self: it.is_self,
-            };
-            Ok(members.map(start_draining).collect())
+            let members = members.map(|member| ClusterMember {
+                name: member.id,
+                address: member.address,
+                clients: member.clients,
+                zone: member.zone,
+                state: member.state,
+                share: member.share,
+                is_self: member.is_self,
+            });
+            Ok(members.collect())
         })
     }
 
@@ -111,17 +110,15 @@ impl Cluster for Operations {
         while !stale_cores.is_empty() && Instant::now() < deadline {
             stale_cores.retain(|port| {
                 let start_draining = |state: &mut CoreState| {
-                    state
-                        .core
-                        .replication
-                        .iter_mut()
-                        .for_each(|replication| replication.set_draining(true));
+                    if let Some(replication) = &mut state.core.replication {
+                        replication.set_draining(true);
+                    }
                 };
                 is_full(&port.try_post(Message::Call(Box::new(start_draining))))
             });
             sleep(POLL_INTERVAL);
         }
-        while !control::try_post(node, PeerHost::leave) && Instant::now() < deadline {
+        while !control::try_notify(node, Input::Leave) && Instant::now() < deadline {
             sleep(POLL_INTERVAL);
         }
         if is_accompanied {
@@ -143,17 +140,15 @@ fn degradations(node: &Node, status: &Status) -> Vec<String> {
     let mut problems = unreachable_members(status);
     let quorums = node.config.cluster.quorums();
     let copies = status.leaders.as_ref().map(|leaders| leaders.copies(quorums));
-    if let Some(ReplicaCounts { least, wanted, are_same, is_last }) = copies
-        && least < wanted
-    {
-        let keys = if are_same { "every key has" } else { "some keys have" };
-        problems.push(format!("{keys} {least} of {wanted} replicas"));
-        if is_last {
+    if let Some(counts) = copies.filter(|it| it.least < it.wanted) {
+        let keys = if counts.are_same { "every key has" } else { "some keys have" };
+        problems.push(format!("{keys} {} of {} replicas", counts.least, counts.wanted));
+        if counts.is_last {
             problems.push("one more loss stops writes".to_owned());
         }
     }
     for (name, report) in node.reports().latest() {
-        problems.extend(report.troubles.iter().map(|trouble| format!("{name}: {trouble}")));
+        problems.extend(report.troubles.iter().map(|problem| format!("{name}: {problem}")));
     }
     problems
 }

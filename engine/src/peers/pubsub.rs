@@ -22,20 +22,18 @@ use super::link::{Link, Target, WAITING_BYTES_MAX};
 use super::links::Links;
 use crate::runtime::state::CoreState;
 
+/// Pub/sub may fill this much of a link's queue. The rest is reserved for replication.
+const LINK_BYTES_MAX: usize = WAITING_BYTES_MAX / 2;
+
 /// Returns the cluster state if this node is a member.
 fn member_state(core: &Core) -> Option<&ClusterState> {
     core.replication.as_ref()?.state().filter(|state| state.own.is_some())
 }
 
-/// Pub/sub may fill this much of a link's queue. The rest is reserved for replication.
-const LINK_BYTES_MAX: usize = WAITING_BYTES_MAX / 2;
-
 /// Returns the link for this core's messages to a member, or `None` if the member cannot receive
 /// them.
 fn link_to(links: &mut Links, core: &Core, to: NodeId) -> Option<LinkId> {
-    let topology = member_state(core)
-        .map(|state| &state.topology)
-        .filter(|it| it.version >= VERSION_PUBSUB)?;
+    let topology = &member_state(core).filter(|it| it.topology.version >= VERSION_PUBSUB)?.topology;
     let (member, (first, _)) = topology.by_node(to).zip(core.shards.ends())?;
     let shard = ShardRange::owner(first, member.shard_count).0;
     Some(links.dial(Target { node: Some(to), address: member.address, shard }))
@@ -57,10 +55,8 @@ fn send_messages(
     to: NodeId,
     mut entries: Vec<u8>,
 ) -> bool {
-    let Some((id, link)) = link_to(links, core, to).and_then(|id| Some((id, links.get(id)?)))
-    else {
-        return false;
-    };
+    let Some(id) = link_to(links, core, to) else { return false };
+    let Some(link) = links.get(id) else { return false };
     let (waiting_bytes, is_failing) = (link.waiting_bytes(), link.is_failing());
     let is_complete = router.admit_to_link(to, waiting_bytes > LINK_BYTES_MAX, &mut entries);
     // A failed link keeps its queue until the next attempt, which succeeds if the peer has just
@@ -74,11 +70,8 @@ fn send_messages(
 impl PeerHost {
     /// Sends the pending pub/sub messages and invalidations to peers, and runs the announcer.
     pub(crate) fn route_to_peers(&mut self, now: Now) {
-        let (CoreState { core, routing, node, counters, .. }, Some(cluster), ring) =
-            self.peer_parts()
-        else {
-            return;
-        };
+        let (state, Some(cluster), ring) = self.peer_parts() else { return };
+        let CoreState { core, routing, node, counters, .. } = state;
         let Cluster { links, announcer, has_announcer_input, .. } = cluster;
         let directory = &*node.pubsub.directory;
         counters.unsent_messages += routing.router.take_dropped_count();
@@ -124,9 +117,7 @@ impl PeerHost {
         match (message, &mut cluster.announcer) {
             (PeerMessage::Messages(entries), _) => routing.router.on_peer_messages(&entries),
             (PeerMessage::Changes(head, entries), _) => {
-                let mut streams = node.change_streams();
-                let has_gap = streams.on_batch(now.wall, from, head);
-                drop(streams);
+                let has_gap = node.change_streams().on_batch(now.wall, from, head);
                 routing.router.invalidate((!has_gap).then_some(&entries));
             }
             (PeerMessage::Interest(position, topics), Some(announcer)) => {

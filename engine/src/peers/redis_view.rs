@@ -29,6 +29,7 @@ use crate::runtime::node::CONTROL_CORE;
 pub(crate) struct ReplicaCounts {
     /// The lowest count of any key.
     pub(crate) least: usize,
+    /// The replication factor.
     pub(crate) wanted: usize,
     /// True if all keys have the same count.
     pub(crate) are_same: bool,
@@ -50,8 +51,8 @@ pub(crate) struct Leaders {
 
 impl Leaders {
     pub(super) fn new(cluster_state: &ClusterState, heard: BTreeSet<NodeId>) -> Self {
-        let (topology, placement) =
-            (Arc::clone(&cluster_state.topology), Arc::clone(&cluster_state.placement));
+        let topology = Arc::clone(&cluster_state.topology);
+        let placement = Arc::clone(&cluster_state.placement);
         let copies_min = topology.copies_min();
         Self { topology, placement, own: cluster_state.own, copies_min, heard }
     }
@@ -101,7 +102,8 @@ impl Leaders {
         for (from, _) in self.runs() {
             let heard = self.placement.replicas(from).iter().filter(|it| self.heard.contains(it));
             let heard: Vec<NodeId> = heard.copied().collect();
-            (least, highest) = (least.min(heard.len()), highest.max(heard.len()));
+            least = least.min(heard.len());
+            highest = highest.max(heard.len());
             let set = self.placement.set(from);
             is_last |= heard.iter().any(|lost| {
                 let survives = |node| node != *lost && self.heard.contains(&node);
@@ -131,14 +133,10 @@ impl Leaders {
     }
 }
 
-/// Returns the leader of each slot.
-///
-/// # Errors
-///
-/// [`Error::NotApplied`] if the node has no topology yet.
+/// Returns the leader of each slot, or [`Error::NotApplied`] if the node has no topology yet.
 pub(crate) async fn leaders(handle: &Handle) -> Result<Leaders, Error> {
-    let find = |core: &mut super::host::PeerHost| {
-        let replication = core.state().core.replication.as_ref()?;
+    let find = |host: &mut super::host::PeerHost| {
+        let replication = host.replication()?;
         Some(Leaders::new(replication.state()?, replication.heard()))
     };
     let why = gridkv_cluster::quorum::Why::NoCluster;
@@ -156,7 +154,6 @@ pub(crate) struct Node {
     pub(crate) is_self: bool,
     /// The same as in [`MemberStatus`].
     pub(crate) state: &'static str,
-    /// True if the node is reachable.
     pub(crate) is_heard: bool,
 }
 
@@ -182,7 +179,7 @@ pub(crate) struct SlotCounts {
 }
 
 /// The entire cluster as presented to clients.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct RedisClusterView {
     pub(crate) nodes: Vec<Node>,
     /// In slot order, omitting slots that have no master.
@@ -191,11 +188,10 @@ pub(crate) struct RedisClusterView {
 }
 
 impl RedisClusterView {
-    /// Builds the view from `status`. `reached` is the address that the client connected to, which
-    /// is reported as this node's address.
+    /// Builds the view from `status`. `local_endpoint` is the address that the client connected to,
+    /// which is reported as this node's address.
     pub(crate) fn new(status: &Status, reached: Option<Endpoint>, quorums: Quorums) -> Self {
-        let mut redis_view =
-            Self { nodes: Vec::new(), runs: Vec::new(), counts: SlotCounts::default() };
+        let mut redis_view = Self::default();
         let heard =
             |node: u16| status.leaders.as_ref().is_some_and(|it| it.heard.contains(&NodeId(node)));
         let mut indexes = BTreeMap::new();
@@ -220,8 +216,8 @@ impl RedisClusterView {
         redis_view
     }
 
-    /// Counts all slots by availability and appends their runs, merging adjacent runs with the same
-    /// nodes.
+    /// Counts all slots by availability and appends their ranges, merging adjacent ranges with the
+    /// same nodes.
     fn add_slots(
         &mut self,
         leaders: &Leaders,
@@ -298,8 +294,8 @@ impl RedisClusterView {
         replicas
     }
 
-    /// Returns the runs in the order shown to clients: one slot of each master comes first, without
-    /// replicas.
+    /// Returns the ranges in the order shown to clients: one slot of each master comes first,
+    /// without replicas.
     ///
     /// Some clients (redis-py) assign each node the first role they see for it. Without this order
     /// they would treat most masters as replicas and send them no requests.
@@ -329,11 +325,10 @@ fn redis_node_id(member: &MemberStatus) -> String {
 
 #[cfg(test)]
 mod tests {
+    use gridkv_cluster::Slot;
     use gridkv_cluster::quorum::ReplicaState;
     use gridkv_cluster::topology::{Change, Member};
     use gridkv_cluster::wire::VERSION;
-
-    use gridkv_cluster::Slot;
 
     use super::*;
 
@@ -355,8 +350,7 @@ mod tests {
         }
     }
 
-    /// Returns the view of `own` in a cluster of `count` members with two replicas per key. Members
-    /// in `silent` accept no clients.
+    /// Returns the view of `local` in a cluster of `count` members with two replicas per key.
     fn leaders(count: u16, own: u16, heard: &[u16], silent: &[u16]) -> Leaders {
         let joining = |number| {
             let clients = member(number).clients.filter(|_| !silent.contains(&number));
@@ -365,7 +359,7 @@ mod tests {
         let mut topology = Topology::first(7, [7; 16], 2, joining(1));
         for number in 2..=count {
             let change = Change::Join(joining(number));
-            topology = topology.after(&change).expect("it can join").expect("it is new");
+            topology = topology.after(&change).unwrap().unwrap();
         }
         let cluster_state = ClusterState {
             is_collecting: false,

@@ -1,5 +1,6 @@
 //! Executes the outputs of a core's replication state machine.
 
+use gridkv_cluster::member::Input;
 use gridkv_cluster::{NodeId, Now};
 use gridkv_core::dispatch::{Replication, ReplicationOutput};
 use gridkv_core::shards::Shards;
@@ -10,7 +11,9 @@ use super::host::PeerHost;
 /// A message that could not be sent.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Undelivered {
+    /// A request to a replica on this node.
     To(NodeId),
+    /// The forwarded command with this ID.
     Command(u64),
 }
 
@@ -50,11 +53,13 @@ impl PeerHost {
 
     /// Executes one output. Returns a message that could not be sent, which is reported to the
     /// state machine after all outputs.
+    ///
+    /// Outputs for the control core are dropped if its mailbox is full. They are emitted again.
     pub(crate) fn perform(&mut self, output: ReplicationOutput) -> Option<Undelivered> {
         let cluster = self.cluster_mut();
         match output {
-            ReplicationOutput::PeerRequest { to, ask, mutation } => {
-                let is_sent = cluster.links.send(to, ask, &mutation);
+            ReplicationOutput::PeerRequest { to, ask: request, mutation } => {
+                let is_sent = cluster.links.send(to, request, &mutation);
                 return (!is_sent).then_some(Undelivered::To(to.node));
             }
             ReplicationOutput::Command { to, id, entry } => {
@@ -69,21 +74,16 @@ impl PeerHost {
             }
             ReplicationOutput::Traced(span) => self.log_span(&span),
             ReplicationOutput::Filled(filled) => {
-                // If the mailbox is full, the output is emitted again later.
-                let _ = control::try_post(&self.state().node, |core| core.on_filled(filled));
+                control::try_notify(&self.state().node, Input::Filled(filled));
             }
             ReplicationOutput::Settled(settled) => {
                 let (core, core_count) = (self.state().id, self.state().node.ports.len());
-                let notify =
-                    move |control: &mut Self| control.on_settled(core, core_count, settled);
-                // If the mailbox is full, the output is emitted again later.
-                let _ = control::try_post(&self.state().node, notify);
+                let input = Input::Settled { core, core_count, settled };
+                control::try_notify(&self.state().node, input);
             }
             ReplicationOutput::DataLossSuspected(store) => {
-                // If the mailbox is full, the output is emitted again later.
-                let _ = control::try_post(&self.state().node, move |core| {
-                    core.on_data_loss_suspected(store);
-                });
+                let node = &self.state().node;
+                control::try_post(node, move |host| host.on_data_loss_suspected(store));
             }
             ReplicationOutput::CaughtUp { unverified_count } => {
                 if unverified_count > 0 {
@@ -94,9 +94,7 @@ impl PeerHost {
                     );
                 }
                 let (core, core_count) = (self.state().id, self.state().node.ports.len());
-                // If the mailbox is full, the output is emitted again later.
-                let notify = move |control: &mut Self| control.on_caught_up(core, core_count);
-                let _ = control::try_post(&self.state().node, notify);
+                control::try_notify(&self.state().node, Input::CaughtUp { core, core_count });
             }
         }
         None

@@ -20,7 +20,7 @@ const REPORT_TTL: Duration = Duration::from_secs(30);
 /// Time limit for one round of polling all members.
 const ROUND_MAX: Duration = Duration::from_secs(2);
 
-// The cached reports of the other members, and the inputs to this node's report.
+/// The cached reports of the other members, and the inputs to this node's report.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
     /// The latest report of each other member, by name.
@@ -32,14 +32,13 @@ pub(crate) struct Reports {
 impl Reports {
     /// Sets this node's recent read and write latencies. See [`Report::times`].
     pub(crate) fn set_times(&self, times: [u32; 2]) {
-        self.times.iter().zip(times).for_each(|(own, new)| own.store(new, Ordering::Relaxed));
+        self.times.iter().zip(times).for_each(|(cell, new)| cell.store(new, Ordering::Relaxed));
     }
 
-    /// Returns the reports that have not expired.
     pub(crate) fn latest(&self) -> Vec<(String, Report)> {
         let reports = self.others.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_fresh = |(_, (at, _)): &(&String, &(Instant, Report))| at.elapsed() < REPORT_TTL;
-        reports.iter().filter(is_fresh).map(|(name, (_, it))| (name.clone(), it.clone())).collect()
+        let fresh = reports.iter().filter(|(_, (at, _))| at.elapsed() < REPORT_TTL);
+        fresh.map(|(name, (_, report))| (name.clone(), report.clone())).collect()
     }
 }
 
@@ -69,7 +68,6 @@ pub(crate) async fn poll_reports(handle: &Handle) -> Result<(), Error> {
     Ok(())
 }
 
-/// Builds this node's report.
 pub(crate) async fn report(handle: &Handle) -> Result<Report, Error> {
     let read_shards = |host: &mut PeerHost| {
         let shards = &host.state().core.shards;
@@ -90,7 +88,6 @@ pub(crate) async fn report(handle: &Handle) -> Result<Report, Error> {
     let free_bytes = handle.node().snapshots.free_bytes();
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "approximate")]
     let per_second = totals.all.per_second.commands.max(0.0) as u64;
-    let times = &handle.node().reports().times;
-    let times = [0, 1].map(|at| times[at].load(Ordering::Relaxed));
+    let times = handle.node().reports().times.each_ref().map(|it| it.load(Ordering::Relaxed));
     Ok(Report { troubles, per_second, times, free_bytes })
 }

@@ -86,9 +86,8 @@ async fn filter_existing(
 /// Estimates the number of keys: the sum of the key counts of the members that reply, divided by
 /// the sum of their shares of the key space. The result is exact if all members have equal shares
 /// and their replicas are in sync.
-#[expect(clippy::cast_precision_loss, reason = "an estimate where shares differ")]
-#[expect(clippy::cast_possible_truncation, reason = "a count")]
-#[expect(clippy::cast_sign_loss, reason = "a count")]
+#[expect(clippy::cast_precision_loss, reason = "the result is an estimate")]
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a rounded count")]
 pub(crate) async fn key_count(handle: &Handle) -> Result<u64, Error> {
     let cluster_state = handle.cluster_state().await?;
     let (mut record_count, mut shares) = (0, 0.0);
@@ -135,7 +134,8 @@ pub(crate) async fn random_key(handle: &Handle) -> Result<Option<Vec<u8>>, Error
         }
         next = after;
         if next.is_none() && !has_wrapped {
-            (next, has_wrapped) = (Some(Token::MIN), true);
+            next = Some(Token::MIN);
+            has_wrapped = true;
         }
         if has_wrapped && next.is_some_and(|next| next > start) {
             break;

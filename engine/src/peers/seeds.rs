@@ -28,7 +28,6 @@ struct Seed {
     addresses: Vec<SocketAddr>,
     /// Wakes the resolver thread, if the seed is a host name.
     resolver: Option<Sender<()>>,
-    /// True if the resolution failure has been logged.
     is_logged: bool,
 }
 
@@ -47,16 +46,14 @@ impl Seeds {
             resolver: None,
             is_logged: false,
         });
-        let seeds: Vec<Seed> = seeds.collect();
-        let has_name = seeds.iter().any(|seed| seed.endpoint.address().is_none());
-        Self { seeds, due_at: has_name.then_some(Instant::ZERO) }
+        let has_name = endpoints.iter().any(|endpoint| endpoint.address().is_none());
+        Self { seeds: seeds.collect(), due_at: has_name.then_some(Instant::ZERO) }
     }
 
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
         self.seeds.iter().flat_map(|seed| seed.addresses.iter().copied()).collect()
     }
 
-    /// Returns the time at which [`Seeds::run_iteration`] is next due.
     pub(super) const fn due_at(&self) -> Option<Instant> {
         self.due_at
     }
@@ -117,10 +114,6 @@ impl Seeds {
 }
 
 /// Resolves a host name with the system resolver. May block for seconds.
-///
-/// # Errors
-///
-/// Returns the resolver's error.
 pub(super) fn resolve(endpoint: &Endpoint) -> io::Result<Vec<SocketAddr>> {
     Ok((endpoint.host.as_str(), endpoint.port).to_socket_addrs()?.collect())
 }

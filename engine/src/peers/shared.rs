@@ -38,7 +38,6 @@ impl Node {
         self.extension().expect("the plugin keeps reports")
     }
 
-    /// Requests shutdown after the node has left its cluster.
     pub(crate) fn stop_for_leaving(&self) {
         self.shutdown_requested.store(true, Ordering::Release);
     }
@@ -48,7 +47,7 @@ impl Node {
         if let Some(cluster) = self.cluster_node() {
             cluster.set_conflict();
         }
-        self.shutdown_requested.store(true, Ordering::Release);
+        self.stop_for_leaving();
     }
 }
 

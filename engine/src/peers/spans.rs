@@ -17,27 +17,22 @@ const TARGET: &str = "gridkv::trace";
 impl PeerHost {
     /// Logs one span of a traced operation.
     pub(super) fn log_span(&self, span: &Span) {
-        let state =
-            self.state().core.replication.as_ref().and_then(|replication| replication.state());
-        let name = |node: Option<NodeId>| -> &str {
+        let state = self.replication().and_then(|replication| replication.state());
+        let peer = |node: Option<NodeId>| -> &str {
             let member = state.zip(node).and_then(|(state, node)| state.topology.by_node(node));
             member.map_or("a former member", |member| &member.name)
         };
         let links = self.cluster().map(|cluster| &cluster.links);
-        let (Span { name: description, took, end, .. }, key) = (span, span.key.escape_ascii());
+        let Span { name, took, end, .. } = span;
+        let key = span.key.escape_ascii();
         let description = match span.part {
-            SpanPart::Operation(_) => format!("{description} {end}"),
-            SpanPart::ReplicaRequest(_, node) => {
-                format!("{description} {end} by {}", name(Some(node)))
-            }
+            SpanPart::Operation(_) => format!("{name} {end}"),
+            SpanPart::ReplicaRequest(_, node) => format!("{name} {end} by {}", peer(Some(node))),
             SpanPart::Served(_, link) => {
-                format!(
-                    "{description} served for {}",
-                    name(links.and_then(|links| links.node_of(link)))
-                )
+                format!("{name} served for {}", peer(links.and_then(|links| links.node_of(link))))
             }
             SpanPart::Forwarded(_, node) => {
-                format!("{description} forwarded to {}, {end}", name(Some(node)))
+                format!("{name} forwarded to {}, {end}", peer(Some(node)))
             }
         };
         let operation = format_args!("{:012x}", span.operation.0);

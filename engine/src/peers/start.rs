@@ -69,15 +69,10 @@ pub(crate) struct ClusterNode {
 
 impl ClusterNode {
     /// Loads the node's identity and binds its addresses.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`OpenError`] that names the offending option.
     pub(crate) fn open(
         config: &Config,
         transports: &Registry,
         directory: &Directory,
-
         listen_address: Option<SocketAddr>,
         started: WallTime,
     ) -> Result<Option<Self>, OpenError> {
@@ -99,11 +94,9 @@ impl ClusterNode {
         let store = match config.is_on_disk().then(|| losses_at_startup(path)) {
             Some(Ok(losses)) => identity_files::first_store(directory.id()).wrapping_add(losses),
             // The loss is recorded at a later start. Until then, each start uses a new store ID.
-            Some(Err(error)) if is_out_of_space(&error) => first_u64(&random()),
-            Some(Err(source)) => {
-                return Err(OpenError::Data { path: path.display().to_string(), source });
-            }
-            None => first_u64(&random()),
+            Some(Err(error)) if is_out_of_space(&error) => random_u64(),
+            Some(Err(source)) => return Err(data_error(path, source)),
+            None => random_u64(),
         };
         let run = started.as_millis();
         let hello = Hello { address, store, epoch: 0, run, cluster_id: 0 };
@@ -125,10 +118,8 @@ impl ClusterNode {
             store: AtomicU64::new(store),
         };
         if config.durability != Durability::Commit && config.is_on_disk() {
-            node.record_unsynced_writes().map_err(|source| {
-                let path = node.unsettled_file.display().to_string();
-                OpenError::Data { path, source }
-            })?;
+            node.record_unsynced_writes()
+                .map_err(|error| data_error(&node.unsettled_file, error))?;
         }
         Ok(Some(node))
     }
@@ -146,10 +137,6 @@ impl ClusterNode {
 
     /// Records that the node acknowledges writes before they are on disk, so that the next start
     /// detects an unclean shutdown.
-    ///
-    /// # Errors
-    ///
-    /// Returns the file system error.
     pub(crate) fn record_unsynced_writes(&self) -> std::io::Result<()> {
         if self.unsettled_file.exists() {
             return Ok(());
@@ -158,7 +145,7 @@ impl ClusterNode {
         if std::fs::rename(settled_file, &self.unsettled_file).is_err() {
             File::create(&self.unsettled_file)?.sync_all()?;
         }
-        File::open(self.unsettled_file.parent().unwrap_or_else(|| Path::new(".")))?.sync_all()
+        File::open(self.directory())?.sync_all()
     }
 
     /// Records that all write-ahead logs are closed and synced.
@@ -171,7 +158,6 @@ impl ClusterNode {
         }
     }
 
-    /// Returns the ID of the node's store, which changes when data is lost.
     pub(crate) fn store(&self) -> u64 {
         self.store.load(Ordering::Acquire)
     }
@@ -181,12 +167,11 @@ impl ClusterNode {
     /// has already changed.
     pub(crate) fn lose_store(&self, lost: u64) -> Option<u64> {
         let next = lost.wrapping_add(1);
-        let replaced = self.store.compare_exchange(lost, next, Ordering::AcqRel, Ordering::Acquire);
-        replaced.ok()?;
+        self.store.compare_exchange(lost, next, Ordering::AcqRel, Ordering::Acquire).ok()?;
         tracing::error!(
-            "this node is missing acknowledged writes; its data directory may be an old copy, or its \
-             files may be damaged. It is recovering from the other replicas, and rejoins read and consensus quorums \
-             key by key"
+            "this node is missing acknowledged writes; its data directory may be an old copy, or \
+             its files may be damaged. It is recovering from the other replicas, and rejoins read \
+             and consensus quorums key by key"
         );
         if let Err(error) = record_loss(self.directory()) {
             tracing::error!(%error, "cannot persist the data loss; the next start will not know of it");
@@ -207,7 +192,6 @@ impl ClusterNode {
         self.is_accompanied.store(is_accompanied, Ordering::Release);
     }
 
-    /// Returns true if another member is reachable, according to the control core.
     pub(crate) fn is_accompanied(&self) -> bool {
         self.is_accompanied.load(Ordering::Acquire)
     }
@@ -220,11 +204,7 @@ impl ClusterNode {
         self.conflict.load(Ordering::Acquire)
     }
 
-    /// Creates the cluster components of one core.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`OpenError`] if the persisted state is unreadable or damaged.
+    /// Creates the cluster components of one core. Fails if the persisted state is unreadable.
     pub(crate) fn core(
         &self,
         config: &Config,
@@ -236,9 +216,10 @@ impl ClusterNode {
         let peer_waiting = Arc::clone(carrier.streams.peer_waiting());
         let mut cluster =
             Cluster::new(core, Links::new(Arc::clone(&self.local), self.hello, carrier));
-        for key in ban::load(self.directory()).map_err(|error| {
+        let revoked = ban::load(self.directory()).map_err(|error| {
             invalid_option("data", &format!("cannot read the revoked keys: {error}"))
-        })? {
+        })?;
+        for key in revoked {
             cluster.links.ban(key);
         }
         if core == CONTROL_CORE {
@@ -247,12 +228,11 @@ impl ClusterNode {
         Ok(cluster)
     }
 
-    /// Returns the replication settings of a core.
     pub(crate) fn replication(options: &ClusterConfig) -> dispatch::ReplicationSetup {
         dispatch::ReplicationSetup {
             config: coordinator_config(options),
             sync_log_bytes: options.sync_log_bytes,
-            seed: first_u64(&random()),
+            seed: random_u64(),
             repair_interval: options.repair_interval,
             section_slots: SECTION_SLOTS,
             move_rate: options.move_rate,
@@ -280,7 +260,7 @@ impl ClusterNode {
             run: self.hello.run,
             cluster: xxh3_64(options.name.as_bytes()),
         };
-        let swim = Swim::new(swim_config(options), swim_own, first_u64(&random()), Instant::ZERO);
+        let swim = Swim::new(swim_config(options), swim_own, random_u64(), Instant::ZERO);
         let seeds = Seeds::new(&options.join);
         let own = Own {
             member: self.member.clone(),
@@ -299,9 +279,7 @@ impl ClusterNode {
         let persisted = match std::fs::read(&self.file) {
             Ok(bytes) => Some(bytes),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            Err(source) => {
-                return Err(OpenError::Data { path: self.file.display().to_string(), source });
-            }
+            Err(source) => return Err(data_error(&self.file, source)),
         };
         if let Some(version_in_use) = persisted.as_deref().and_then(consensus::persisted_version)
             && version_in_use > options.protocol
@@ -310,8 +288,9 @@ impl ClusterNode {
                 format!("the cluster already uses version {version_in_use} and cannot downgrade");
             return Err(invalid_option("protocol", &problem));
         }
-        let cluster_id = first_u64(&random()).max(1);
-        let seed = first_u64(&random());
+        // 0 means "no cluster" in the handshake.
+        let cluster_id = random_u64().max(1);
+        let seed = random_u64();
         let consensus = Consensus::new(own, persisted.as_deref(), cluster_id, seed, Instant::ZERO)
             .map_err(|_| {
                 let path = self.file.display();
@@ -335,7 +314,10 @@ impl ClusterNode {
     }
 }
 
-/// Returns the recorded number of data losses.
+fn data_error(path: &Path, source: std::io::Error) -> OpenError {
+    OpenError::Data { path: path.display().to_string(), source }
+}
+
 fn read_losses(directory: &Path) -> std::io::Result<u64> {
     match std::fs::read_to_string(directory.join(LOSSES_FILE)) {
         Ok(text) => text.trim().parse().map_err(std::io::Error::other),
@@ -378,10 +360,6 @@ fn swim_config(options: &ClusterConfig) -> swim::Config {
 }
 
 /// Checks that a standalone node has no cluster options set.
-///
-/// # Errors
-///
-/// Returns an [`OpenError`] that names the option.
 pub(crate) fn check_standalone(config: &Config) -> Result<(), OpenError> {
     let options = &config.cluster;
     assert_eq!(options.address, None);
@@ -400,8 +378,8 @@ pub(crate) fn check_standalone(config: &Config) -> Result<(), OpenError> {
 fn advertised_address(options: &ClusterConfig, bind: SocketAddr) -> Result<SocketAddr, OpenError> {
     let Some(endpoint) = &options.announce else {
         if bind.ip().to_canonical().is_unspecified() {
-            let problem = "other nodes cannot connect to a wildcard address; specify a reachable one \
-                           here or in `cluster_announce`";
+            let problem = "other nodes cannot connect to a wildcard address; specify a reachable \
+                           one here or in `cluster_announce`";
             return Err(invalid_option("cluster", problem));
         }
         return Ok(bind);
@@ -429,7 +407,8 @@ fn clients(config: &Config, listen: Option<SocketAddr>, address: SocketAddr) -> 
 fn check(config: &Config) -> Result<(), OpenError> {
     let options = &config.cluster;
     if options.has_read_leases && options.request_timeout <= options.clock_drift_max {
-        let problem = "a write may wait up to `max_clock_drift` for a lease, so `request_timeout` must be longer";
+        let problem = "a write may wait up to `max_clock_drift` for a lease, so `request_timeout` \
+                       must be longer";
         return Err(invalid_option("read_leases", problem));
     }
     if config.announce.is_some()
@@ -462,11 +441,11 @@ fn check(config: &Config) -> Result<(), OpenError> {
         }
     }
     let majority = options.replica_count / 2 + 1;
-    let (write, read) = (options.write_quorum, options.read_quorum);
-    let (write, read) = (write.unwrap_or(majority), read.unwrap_or(majority));
+    let write = options.write_quorum.unwrap_or(majority);
+    let read = options.read_quorum.unwrap_or(majority);
     if write + read <= options.replica_count {
-        let problem = "plus `read_quorum` must be greater than `replicas`, \
-                       or quorum reads miss acknowledged writes; use consistency level `one` for weaker reads";
+        let problem = "plus `read_quorum` must be greater than `replicas`, or quorum reads miss \
+                       acknowledged writes; use consistency level `one` for weaker reads";
         return Err(invalid_option("write_quorum", problem));
     }
     Ok(())
@@ -501,8 +480,6 @@ fn member(
     }
 }
 
-/// Returns the first eight bytes as an integer.
-fn first_u64(bytes: &[u8; 32]) -> u64 {
-    let (first, _) = bytes.split_first_chunk::<8>().expect("a digest has 32 bytes");
-    u64::from_le_bytes(*first)
+fn random_u64() -> u64 {
+    u64::from_le_bytes(*random().first_chunk().expect("32 bytes contain a u64"))
 }

@@ -41,20 +41,19 @@ impl StateWriter {
 
     /// Starts replacing the file's contents with `bytes`.
     pub(super) fn start_write(&mut self, node: &Arc<Node>, bytes: Vec<u8>) {
-        assert_eq!(
-            self.state.swap(BUSY, Ordering::AcqRel),
-            IDLE,
-            "one write is in flight at a time"
-        );
+        let previous = self.state.swap(BUSY, Ordering::AcqRel);
+        assert_eq!(previous, IDLE, "one write is in flight at a time");
         if self.thread.is_none() {
             self.thread = start(self.file.clone(), Arc::clone(&self.state), Arc::downgrade(node));
         }
         let Some((sender, _)) = &self.thread else {
             // If the thread could not be started, write synchronously on the core.
-            let state = write_durably(&self.file, &bytes).map_or_else(log_failure, |()| DONE);
-            return self.state.store(state, Ordering::Release);
+            let result = write_durably(&self.file, &bytes).inspect_err(
+                |error| tracing::error!(%error, "cannot persist the topology; stopping"),
+            );
+            return self.state.store(if result.is_ok() { DONE } else { FAILED }, Ordering::Release);
         };
-        sender.send(bytes).expect("the thread waits for work");
+        sender.send(bytes).expect("the writer thread outlives its sender");
     }
 
     /// Returns true if [`StateWriter::take_done`] has a result to report.
@@ -63,9 +62,6 @@ impl StateWriter {
     }
 
     /// Returns true if a write has become durable since the last call.
-    ///
-    /// # Panics
-    ///
     /// Panics if the write failed, because other nodes rely on this state being durable.
     pub(super) fn take_done(&self) -> bool {
         match self.state.load(Ordering::Acquire) {
@@ -100,10 +96,25 @@ fn start(
     thread.ok().map(|thread| (sender, thread))
 }
 
+/// Writes each requested version, retrying until it succeeds or the node stops. Retrying is safe
+/// because each attempt writes the whole file and no promise is sent before it is durable.
 fn run(file: &Path, requests: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<Node>) {
     while let Ok(bytes) = requests.recv() {
-        let Some(outcome) = write(file, &bytes, requests) else { return };
-        state.store(outcome, Ordering::Release);
+        let mut has_logged = false;
+        while let Err(error) = write_durably(file, &bytes) {
+            if !std::mem::replace(&mut has_logged, true) {
+                tracing::error!(
+                    file = %file.display(), %error,
+                    "cannot persist the topology; this node takes no part in topology changes \
+                     until it can"
+                );
+            }
+            // No new work arrives before this write completes.
+            if requests.recv_timeout(RETRY_INTERVAL) == Err(RecvTimeoutError::Disconnected) {
+                return;
+            }
+        }
+        state.store(DONE, Ordering::Release);
         let Some(node) = node.upgrade() else { return };
         // If the mailbox is full, the control core is about to run anyway and polls the state
         // itself.
@@ -111,43 +122,10 @@ fn run(file: &Path, requests: &Receiver<Vec<u8>>, state: &AtomicU8, node: &Weak<
     }
 }
 
-/// Writes the file and returns the resulting state, or `None` if the node stops first. Retries
-/// after an error, which is safe because each attempt writes the whole file and no promise is sent
-/// before it is durable.
-fn write(file: &Path, bytes: &[u8], requests: &Receiver<Vec<u8>>) -> Option<u8> {
-    let mut is_logged = false;
-    loop {
-        match write_durably(file, bytes) {
-            Err(error) => {
-                if !std::mem::replace(&mut is_logged, true) {
-                    let file = file.display();
-                    tracing::error!(%file, %error, "cannot persist the topology; this node takes no part in topology changes until it can");
-                }
-                // No new work arrives before this write completes.
-                if requests.recv_timeout(RETRY_INTERVAL) == Err(RecvTimeoutError::Disconnected) {
-                    return None;
-                }
-            }
-            Ok(()) => return Some(DONE),
-        }
-    }
-}
-
-/// Logs an error and returns the failed state.
-#[expect(clippy::needless_pass_by_value, reason = "passed to map_or_else")]
-fn log_failure(error: io::Error) -> u8 {
-    tracing::error!(%error, "cannot persist the topology; stopping");
-    FAILED
-}
-
 /// Replaces a file atomically: after a crash it has either its old or its new contents.
 ///
 /// The previous version is kept as a spare file with preallocated space and is overwritten next
 /// time, so the write usually succeeds even on a full disk.
-///
-/// # Errors
-///
-/// Returns the file system error. The file is unchanged.
 pub(super) fn write_durably(file: &Path, bytes: &[u8]) -> io::Result<()> {
     let spare = file.with_extension("tmp");
     let mut output = OpenOptions::new().write(true).create(true).truncate(false).open(&spare)?;

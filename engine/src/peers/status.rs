@@ -72,6 +72,7 @@ pub(crate) struct LagStatus {
 pub(crate) struct ComparedStatus {
     pub(crate) id: String,
     /// Number of key ranges that both nodes replicate.
+    #[serde(rename = "parts")]
     pub(crate) parts: usize,
     /// Ranges compared since this node started or since their replica set changed.
     pub(crate) compared: usize,
@@ -92,14 +93,13 @@ pub(crate) struct PeerStatus {
     pub(crate) links: u64,
     #[serde(flatten)]
     pub(crate) traffic: Traffic,
-    /// Bytes queued for sending.
     pub(crate) queued_bytes: u64,
     /// The highest smoothed round-trip time of any connection, in microseconds.
     pub(crate) round_trip_us: Option<u64>,
 }
 
-// This node's view of itself and of the cluster.
-#[derive(Clone, Debug, Serialize)]
+/// This node's view of itself and of the cluster. The serialized names are a public interface.
+#[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Status {
     pub(crate) node: String,
     pub(crate) cluster: Option<String>,
@@ -111,21 +111,24 @@ pub(crate) struct Status {
     /// store that is not yet in the topology), `behind` (it is recovering writes that it may have
     /// lost), `joining`, `forming` (it listens for an existing cluster of this name before
     /// bootstrapping one), or `alone` (a standalone node).
+    #[serde(rename = "standing")]
     pub(crate) standing: &'static str,
     /// The most recent reason why the cluster rejected this node.
     pub(crate) refused: Option<String>,
     pub(crate) members: Vec<MemberStatus>,
     pub(crate) shards: Vec<ShardStatus>,
     pub(crate) lag: Vec<LagStatus>,
-    /// The progress of anti-entropy with each member.
+    #[serde(rename = "compared")]
     pub(crate) compared: Vec<ComparedStatus>,
     pub(crate) peers: Vec<PeerStatus>,
     /// Number of local key ranges that may be missing writes that this node acknowledged.
+    #[serde(rename = "lacking")]
     pub(crate) lacking: usize,
-    /// Number of slots that are migrating.
+    #[serde(rename = "moving")]
     pub(crate) moving: u16,
     /// Seconds since this node saw the migration start, and the number of slots migrating at that
     /// time.
+    #[serde(rename = "moving_since")]
     pub(crate) moving_since: Option<(u64, u16)>,
     /// Members that will leave once their data has migrated.
     pub(crate) leaving: Vec<String>,
@@ -136,9 +139,10 @@ pub(crate) struct Status {
     pub(crate) leaders: Option<Leaders>,
 }
 
-/// The status of one core.
+#[derive(Default)]
 struct CoreStatus {
     shards: Vec<ShardStatus>,
+    /// For each lagging peer, [`LagStatus::writes`] and [`LagStatus::lost`].
     lags: Vec<(NodeId, u64, u64)>,
     skews: Vec<(NodeId, i64)>,
     compared: BTreeMap<NodeId, Compared>,
@@ -148,14 +152,13 @@ struct CoreStatus {
     metrics: ClusterMetrics,
 }
 
-/// The status of the control core.
 struct ControlStatus {
     cluster_state: Option<ClusterState>,
     leaders: Option<Leaders>,
     refused: Option<String>,
     is_listening: bool,
     members: Vec<swim::Member>,
-    /// How long each unreachable member has been unreachable, in seconds.
+    /// By member ID.
     silent: BTreeMap<u64, u64>,
     moving_since: Option<(u64, u16)>,
     own: u64,
@@ -170,51 +173,38 @@ impl Status {
         let name = node.cluster_node().map_or("", |cluster| cluster.name());
         let mut metrics = ClusterMetrics::default();
         for core in &cores {
-            metrics.add(&core.metrics);
+            metrics.merge(&core.metrics);
         }
         let mut status = Self {
             node: name.to_owned(),
             cluster: node.cluster_node().map(|_| node.config.cluster.name.clone()),
-            epoch: 0,
-            protocol: 0,
             replicas: 1,
             standing: "alone",
-            refused: None,
-            members: Vec::new(),
             shards: cores.iter().flat_map(|core| core.shards.clone()).collect(),
-            lag: Vec::new(),
-            compared: Vec::new(),
-            peers: Vec::new(),
             lacking: cores.iter().map(|core| core.lacking).sum(),
-            moving: 0,
-            moving_since: None,
-            leaving: Vec::new(),
             metrics,
-            leaders: None,
+            ..Self::default()
         };
         let Some(control) = control else { return Ok(status) };
         status.standing = if control.is_listening { "forming" } else { "joining" };
         status.refused.clone_from(&control.refused);
-        status.metrics.add(&control.metrics);
-        let mut skews = BTreeMap::new();
-        for (node, skew) in cores.iter().flat_map(|core| &core.skews) {
-            skews.insert(*node, *skew);
-        }
+        status.metrics.merge(&control.metrics);
+        let skews = cores.iter().flat_map(|core| &core.skews).copied().collect();
         let absence_max = node.config.cluster.absence_max.as_secs();
         status.add_members(&control, &skews, absence_max);
         status.leaders.clone_from(&control.leaders);
         if let Some(cluster_state) = &control.cluster_state {
-            status.epoch = cluster_state.topology.epoch;
-            status.protocol = cluster_state.topology.version;
-            status.replicas = cluster_state.topology.replica_count;
-            status.moving = cluster_state.topology.moving_count();
-            let leaving = cluster_state.topology.leaving.iter().map(|node| NodeId(*node));
-            let leaving = leaving.filter_map(|node| cluster_state.topology.by_node(node));
+            let topology = &cluster_state.topology;
+            status.epoch = topology.epoch;
+            status.protocol = topology.version;
+            status.replicas = topology.replica_count;
+            status.moving = topology.moving_count();
+            let leaving = topology.leaving.iter().filter_map(|it| topology.by_node(NodeId(*it)));
             status.leaving = leaving.map(|member| member.name.clone()).collect();
             status.moving_since = control.moving_since.filter(|_| status.moving > 0);
-            for (core, observed) in cores.iter().enumerate() {
-                for (node, writes, lost) in observed.lags.iter().copied() {
-                    let member = cluster_state.topology.by_node(node);
+            for (core, core_status) in cores.iter().enumerate() {
+                for &(node, writes, lost) in &core_status.lags {
+                    let member = topology.by_node(node);
                     let id = member.map_or_else(|| node.0.to_string(), |it| it.name.clone());
                     status.lag.push(LagStatus { id, core, writes, lost });
                 }
@@ -265,9 +255,7 @@ impl Status {
         }
         for (id, member) in swim_members {
             let cluster_state = control.cluster_state.as_ref();
-            if cluster_state
-                .is_none_or(|cluster_state| cluster_state.topology.member(member.id).is_none())
-            {
+            if cluster_state.is_none_or(|it| it.topology.member(member.id).is_none()) {
                 let is_live = matches!(member.state, State::Alive | State::Suspect);
                 self.members.push(MemberStatus {
                     id: member.id.to_string(),
@@ -287,9 +275,7 @@ impl Status {
             }
         }
     }
-}
 
-impl Status {
     /// Aggregates the anti-entropy progress of all cores, by member.
     fn anti_entropy_progress(
         &self,
@@ -303,20 +289,21 @@ impl Status {
                 |core: &CoreStatus| Some((*core.compared.get(&member.node())?, core.now));
             let observed: Vec<(Compared, Instant)> =
                 cores.iter().filter_map(core_progress).collect();
-            let age =
-                |(it, now): &(Compared, Instant)| Some(now.saturating_since(it.since?).as_secs());
-            let sum =
-                |count: fn(&Compared) -> usize| observed.iter().map(|(it, _)| count(it)).sum();
-            let (parts, compared): (usize, usize) =
-                (sum(|it| it.section_count), sum(|it| it.compared_count));
-            let (waiting, scanned): (usize, usize) =
-                (sum(|it| it.waiting_count), sum(|it| it.scan_count));
+            let age = |(progress, now): &(Compared, Instant)| {
+                Some(now.saturating_since(progress.since?).as_secs())
+            };
+            let sum = |count: fn(&Compared) -> usize| -> usize {
+                observed.iter().map(|(progress, _)| count(progress)).sum()
+            };
+            let parts = sum(|it| it.section_count);
+            let compared = sum(|it| it.compared_count);
+            let waiting = sum(|it| it.waiting_count);
             let is_unreachable = !cluster_state.alive.contains(&member.node());
             let is_catching_up = self.lag.iter().any(|lag| lag.id == member.name && lag.writes > 0);
             let sync = match () {
                 () if is_unreachable => "away",
                 () if is_catching_up => "feeding",
-                () if scanned > 0 => "scanning",
+                () if sum(|it| it.scan_count) > 0 => "scanning",
                 () if waiting > 0 || compared < parts => "comparing",
                 () => "in step",
             };
@@ -365,20 +352,9 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
             takes_writes: !shard.has_failed() && !shard.is_full() && !shard.is_out_of_memory(),
         }
     });
-    let shards: Vec<ShardStatus> = shards.collect();
-    let mut status = CoreStatus {
-        metrics: ClusterMetrics {
-            promise_count: shards.iter().map(|shard| shard.promises as u64).sum(),
-            ..ClusterMetrics::default()
-        },
-        shards,
-        lags: Vec::new(),
-        skews: Vec::new(),
-        compared: BTreeMap::new(),
-        peers: BTreeMap::new(),
-        lacking: 0,
-        now: state.instant(),
-    };
+    let mut status =
+        CoreStatus { shards: shards.collect(), now: state.instant(), ..CoreStatus::default() };
+    status.metrics.promise_count = status.shards.iter().map(|shard| shard.promises as u64).sum();
     let (Some(replication), Some(cluster)) = (&state.core.replication, cluster) else {
         return status;
     };
@@ -404,21 +380,16 @@ fn core_status(host: &mut PeerHost) -> CoreStatus {
 }
 
 fn control_status(host: &mut PeerHost) -> Option<ControlStatus> {
-    let cluster = host.cluster()?;
-    let control = cluster.control.as_ref()?;
+    let control = host.control()?;
     let datagrams = control.seal.stats();
     let impostors = control.member.swim().stats().impostor_packet_count;
-    let mut own = control.member.swim().members();
-    let own = own.next().map_or(0, |own| own.id.0);
+    let own = control.member.swim().members().next().map_or(0, |local| local.id.0);
     let cluster_state = control.member.state().cloned();
     let now = host.state().instant();
     let seconds = |since: Instant| now.saturating_since(since).as_secs();
-    let heard = host.state().core.replication.as_ref().map(|replication| replication.heard());
+    let heard = host.replication().map(|replication| replication.heard());
     Some(ControlStatus {
-        leaders: cluster_state
-            .as_ref()
-            .zip(heard)
-            .map(|(cluster_state, heard)| Leaders::new(cluster_state, heard)),
+        leaders: cluster_state.as_ref().zip(heard).map(|(state, nodes)| Leaders::new(state, nodes)),
         cluster_state,
         refused: control.member.refusal().map(|refusal| refusal.to_string()),
         is_listening: control.member.is_listening(),
@@ -439,8 +410,7 @@ fn control_status(host: &mut PeerHost) -> Option<ControlStatus> {
 
 /// Returns the reason why a node that is configured for a cluster is not a member.
 pub(crate) fn non_member_reason(host: &mut PeerHost) -> Option<String> {
-    let control = host.cluster()?.control.as_ref()?;
-    let member = &control.member;
+    let member = &host.control()?.member;
     if let Some(refusal) = member.refusal() {
         return Some(format!("not admitted to the cluster: {refusal}"));
     }
@@ -453,28 +423,6 @@ pub(crate) fn non_member_reason(host: &mut PeerHost) -> Option<String> {
         Some(last_problem) => format!("not a member of the cluster yet: {last_problem}"),
         None => "not a member of the cluster yet".to_owned(),
     })
-}
-
-impl ClusterMetrics {
-    fn add(&mut self, other: &Self) {
-        self.replication.add(&other.replication);
-        self.op_count += other.op_count;
-        self.promise_count += other.promise_count;
-        self.lost_count += other.lost_count;
-        self.bytes_in += other.bytes_in;
-        self.bytes_out += other.bytes_out;
-        self.frames_in += other.frames_in;
-        self.frames_out += other.frames_out;
-        self.refused += other.refused;
-        self.forwarded_count += other.forwarded_count;
-        self.datagrams_refused += other.datagrams_refused;
-        self.evicted += other.evicted;
-        self.comparisons.add(&other.comparisons);
-        if other.swim != swim::Stats::default() {
-            self.swim = other.swim;
-            self.local_health = other.local_health;
-        }
-    }
 }
 
 /// One metric: name, kind, help, value.

@@ -90,7 +90,7 @@ mod tests {
         let again = Member { store: 9, node: 3, ..member(3) };
         let lines = step(&Change::Join(again));
         assert_eq!(lines, ["n3 has a new store and is recovering its data"]);
-        assert_eq!(step(&Change::Recovered(3, 9)), [""; 0]);
+        assert_eq!(step(&Change::Recovered { id: 3, store: 9 }), [""; 0]);
         assert_eq!(step(&Change::Replicas(2, 0)), ["replication factor changed from 3 to 2"]);
         assert_eq!(step(&Change::Clear(77, 1)), ["all keys were removed"]);
     }

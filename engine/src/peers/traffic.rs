@@ -2,8 +2,8 @@
 
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::sync::atomic::Ordering;
 
+use gridkv_cluster::member::Input;
 use gridkv_cluster::state::ClusterState;
 use gridkv_cluster::wire::body;
 use gridkv_cluster::wire::frame::{Frame, FrameReader, Kind};
@@ -13,11 +13,10 @@ use gridkv_core::pubsub::PeerMessage;
 use gridkv_core::reply_to::LinkId;
 use gridkv_net::ring::{DataRing, Received};
 
-use super::LinkEvent;
-use super::host::{self, PeerHost};
+use super::host::PeerHost;
 use super::links::{Change, Links};
 use super::start::ClusterNode;
-use crate::runtime::node::CONTROL_CORE;
+use super::{LinkEvent, control};
 
 impl PeerHost {
     /// Returns the peer links and the ring that carries their data.
@@ -42,29 +41,24 @@ impl PeerHost {
                 LinkEvent::Sent => {}
             }
         }
+        // If the mailbox is full, these inputs are dropped and recur at the next connection.
         if let Some(address) = self.links().0.duplicate_at.take() {
-            // If the mailbox is full, the message is dropped and the duplicate is detected again
-            // later.
-            let probe = host::message(move |host| host.probe_duplicate(address));
-            let _ = self.state().node.ports[CONTROL_CORE].try_post(probe);
+            control::try_notify(&self.state().node, Input::DuplicateIdentity(address));
         }
         if let Some((address, epoch)) = self.links().0.discovered_cluster.take() {
-            // As above: the peer reconnects.
-            let message = host::message(move |host| host.on_cluster_discovered(address, epoch));
-            let _ = self.state().node.ports[CONTROL_CORE].try_post(message);
+            control::try_notify(&self.state().node, Input::Heard(address, epoch));
         }
         for token in &ready {
             let (links, ring) = self.links();
             let change = links.on_ready(ring, LinkId(*token), now.at);
             self.on_change(now, change);
         }
-        let control = self.cluster().and_then(|cluster| cluster.control.as_ref());
         let is_due = |at: Instant| at <= now.at;
-        if control.is_some_and(|it| !ready.is_empty() || it.due_at().is_some_and(is_due)) {
+        if self.control().is_some_and(|it| !ready.is_empty() || it.due_at().is_some_and(is_due)) {
             self.with_control(|control, context| control.run_iteration(context, &ready));
         }
         let (links, ring) = self.links();
-        if links.due_at().is_some_and(|at| at <= now.at) {
+        if links.due_at().is_some_and(is_due) {
             for change in links.run_timers(ring, now.at) {
                 self.on_change(now, Some(change));
             }
@@ -93,7 +87,7 @@ impl PeerHost {
 
     /// Notifies the replication state machine of the unreachable peers.
     fn report_failing_links(&mut self, now: Now) {
-        let (unopened, failing) = self.links().0.unopened();
+        let (unopened, failing) = self.links().0.unavailable_nodes();
         self.drive_replication(now, |replication, shards| {
             replication.on_links(now, shards, failing, unopened);
         });
@@ -101,8 +95,7 @@ impl PeerHost {
 
     fn fail_link(&mut self, now: Now, id: LinkId, reason: &str) {
         let (links, ring) = self.links();
-        links.log_failure(id, reason);
-        let change = links.lose(ring, id, now.at);
+        let change = links.fail(ring, id, now.at, reason);
         self.on_change(now, change);
     }
 
@@ -143,11 +136,7 @@ impl PeerHost {
         }
     }
 
-    /// Handles the complete frames in `reader`.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason why the connection must be closed.
+    /// Handles the complete frames in `reader`. After an error, the connection must be closed.
     fn read_frames(
         &mut self,
         now: Now,
@@ -246,7 +235,7 @@ impl PeerHost {
         if let Some(store) = self.state().node.cluster_node().map(ClusterNode::store) {
             self.links().0.set_store(store);
         }
-        self.links().0.set_topology(&cluster_state, token_range);
+        self.links().0.set_topology(&cluster_state.topology, token_range);
         self.adopt_token_key(cluster_state.placement.token_key());
         self.drive_replication(now, |replication, shards| {
             replication.on_state(now, shards, cluster_state);
@@ -263,10 +252,10 @@ impl PeerHost {
         }
         if !self.parts().0.core.shards.rekey(token_key) {
             tracing::error!(
-                "the node holds keys from before it joined the cluster; stopping. It will redistribute them \
-                 with the cluster's token key at the next start"
+                "the node holds keys from before it joined the cluster; stopping. It will \
+                 redistribute them with the cluster's token key at the next start"
             );
-            return self.state().node.shutdown_requested.store(true, Ordering::Release);
+            return self.state().node.stop_for_leaving();
         }
         self.state().node.token_keys.join(token_key);
     }

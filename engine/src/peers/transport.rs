@@ -15,6 +15,7 @@ use super::link::Link;
 use crate::config::{ClusterConfig, ClusterSecurity};
 use crate::error::{OpenError, invalid_option};
 use crate::runtime::sockets::listen::{failure, retry_while_in_use};
+use crate::runtime::sockets::pre_auth::Rules;
 use crate::runtime::sockets::tls::{Nodes, nodes};
 
 /// The transport that a node's cores use to reach peers.
@@ -31,10 +32,6 @@ pub(crate) struct Carrier {
 
 impl Carrier {
     /// Opens the transport on the address `bind`.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`OpenError`] that names the offending option.
     pub(super) fn open(
         options: &ClusterConfig,
         registry: &Registry,
@@ -56,24 +53,20 @@ impl Carrier {
             Encryption::Own => false,
         };
         let tls = needs_tls.then(|| nodes(&local.identity)).transpose()?;
-        let opened = Options {
+        let transport_options = Options {
             address: bind,
             identity: local.identity.clone(),
             peer_timeout: options.peer_timeout,
             keepalive: options.keepalive,
         };
-        let opened = retry_while_in_use(|| transport.open(&opened));
+        let opened = retry_while_in_use(|| transport.open(&transport_options));
         let Endpoint { streams, datagrams } = opened.map_err(failure(&bind, "cluster"))?;
         let proves_keys = encryption == Encryption::Own;
         let connect_timeout = options.connect_timeout;
         Ok((Self { streams, tls, proves_keys, connect_timeout }, datagrams))
     }
 
-    /// Completes an outgoing connection and sends the preamble.
-    ///
-    /// # Errors
-    ///
-    /// Returns the reason why the connection failed.
+    /// Completes an outgoing connection and sends the preamble. `socket` must not be shared.
     pub(super) fn finish_dial(
         &self,
         socket: Arc<OwnedFd>,
@@ -89,12 +82,8 @@ impl Carrier {
         self.streams.proven_key(socket.as_fd()).filter(|_| self.proves_keys)
     }
 
-    /// Returns true if the link is encrypted, either by the node or by the transport.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the encryption terminates at a node other than `peer`, the one that completed the
-    /// handshake.
+    /// Returns true if the link is encrypted, either by the node or by the transport. Fails if the
+    /// encryption terminates at a node other than `peer`, the one that completed the handshake.
     pub(super) fn is_encrypted(&self, link: &Link, peer: &Peer) -> Result<bool, String> {
         let key = match &link.secure {
             Some(secure) => secure.node_key(),
@@ -106,5 +95,16 @@ impl Carrier {
         } else {
             Err("possible man-in-the-middle: the TLS key is not the peer's key".to_owned())
         }
+    }
+}
+
+/// Returns the limits for unauthenticated peers. The preamble and the handshake each get their own.
+pub(super) const fn pre_auth_limits(auth_timeout: Duration) -> Rules {
+    Rules {
+        count_max: 256,
+        count_per_address: 128,
+        // Can be short, because a peer sends its preamble as soon as it has connected.
+        first_bytes_timeout: Duration::from_millis(300),
+        auth_timeout,
     }
 }

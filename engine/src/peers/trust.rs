@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `cluster_key` | with a certificate that an operator has signed with that key |
 //! | `trusted_keys` | with their own keys, which must be in the list |
-//! | `cluster_secret`, else `password` | with a certificate that each node signs itself, using a key derived from the secret |
+//! | `cluster_secret`, else `password` | with a certificate signed by a key derived from it |
 //! | none of these | no authentication |
 
 use std::collections::BTreeSet;
@@ -37,12 +37,8 @@ const SECRET_COUNT_MAX: usize = 4;
 /// Minimum time that members get to prove knowledge of a currently valid secret.
 const PROOF_TIME_MIN: Duration = Duration::from_secs(5);
 
-/// Builds the node's authentication settings from its configuration.
-///
-/// # Errors
-///
-/// Returns an [`OpenError`] that names the option, for example if clients need a password but the
-/// cluster port is open to other machines without authentication.
+/// Builds the node's authentication settings from its configuration. Fails if clients must
+/// authenticate but the cluster port would be open to other machines.
 pub(super) fn security(
     config: &Config,
     identity: &Identity,
@@ -53,7 +49,8 @@ pub(super) fn security(
     if options.security == ClusterSecurity::Off {
         if is_exposed {
             tracing::warn!(
-                "cluster_security is off: any host that can reach the cluster address can read and modify all keys"
+                "cluster_security is off: any host that can reach the cluster address can read and \
+                 modify all keys"
             );
         }
         return Ok(Security::Off);
@@ -74,31 +71,30 @@ pub(super) fn security(
         let keys = options.trusted_keys.iter().map(key).collect::<Result<Vec<_>, _>>()?;
         return Ok(Security::Sign(Trust::Keys(keys)));
     }
-    let secret = match options.secret.as_str() {
-        "" => config.password.clone(),
-        text => text.to_owned(),
-    };
-    if !secret.is_empty() {
-        // A password may contain whitespace, so it is not split.
-        let secrets = if options.secret.is_empty() {
-            vec![secret]
-        } else {
-            secrets(&secret).map_err(|problem| invalid_option("cluster_secret", &problem))?
-        };
+    if !options.secret.is_empty() {
+        let secrets = secrets(&options.secret)
+            .map_err(|problem| invalid_option("cluster_secret", &problem))?;
         return Ok(shared_secret_security(&secrets, identity, &options.name));
+    }
+    if !config.password.is_empty() {
+        // A password may contain whitespace, so it is not split.
+        let secrets = std::slice::from_ref(&config.password);
+        return Ok(shared_secret_security(secrets, identity, &options.name));
     }
     if options.security != ClusterSecurity::Auto {
         let problem = "sign and tls need `cluster_secret`, `trusted_keys` or `cluster_key`";
         return Err(invalid_option("cluster_security", problem));
     }
     if is_exposed && config.acl_file.is_some() {
-        let problem = "is required: clients must authenticate, but any host that can reach the cluster address could \
-                       read and modify all keys. Set `cluster_security = off` to allow this";
+        let problem = "is required: clients must authenticate, but any host that can reach the \
+                       cluster address could read and modify all keys. Set `cluster_security = \
+                       off` to allow this";
         return Err(invalid_option("cluster_secret", problem));
     }
     if is_exposed {
         tracing::warn!(
-            "any host that can reach the cluster address can read and modify all keys; see cluster_secret"
+            "any host that can reach the cluster address can read and modify all keys; see \
+             cluster_secret"
         );
     }
     Ok(Security::Off)
@@ -134,10 +130,6 @@ fn shared_secret_security(secrets: &[String], identity: &Identity, cluster: &str
 
 /// Returns the node's authentication settings with the trusted keys or secrets of `options`. The
 /// secret file is reread and the keys are derived on a separate thread, so that no core blocks.
-///
-/// # Errors
-///
-/// Returns the reason why the options are rejected.
 pub(crate) async fn reload_trust(
     node: &Arc<Node>,
     options: &ClusterConfig,

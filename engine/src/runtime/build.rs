@@ -23,8 +23,7 @@ use crate::error::{OpenError, invalid_option};
 use crate::runtime::clock::SystemClock;
 use crate::runtime::cpus;
 use crate::runtime::data::Data;
-use crate::runtime::node::Node;
-use crate::runtime::node::RING;
+use crate::runtime::node::{Node, RING};
 use crate::runtime::plugin::Driver;
 use crate::runtime::routing::Routing;
 use crate::runtime::state::CoreState;
@@ -43,8 +42,8 @@ pub(super) fn build_core<D: Driver>(
     let (mut ring, io) = open_io(id, node)?;
     listeners.into_iter().for_each(|listener| ring.listen(listener));
     let open = |index| open_store(index, node, registry, data, &io);
-    let mut core =
-        new_core(id, node, node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?);
+    let stores = node.layout.shards_of(id).map(open).collect::<Result<_, _>>()?;
+    let mut core = new_core(id, node, stores);
     core.shards.iter_mut().try_for_each(|shard| open_views(shard, node, &io))?;
     let now = Instant::now();
     let recorder = Recorder::new(now, node.config.latency_threshold);
@@ -71,9 +70,10 @@ fn open_io(id: usize, node: &Node) -> Result<(DataRing, IoPort), OpenError> {
         match cpus::check_kernel().and_then(|()| Ok(DataRing::new(&RING, Arc::clone(bell))?)) {
             Ok(ring) => return Ok((ring, IoPort::new())),
             Err(error) if configured.is_some() => return Err(error),
+            // Only the first core to fall back warns.
             Err(_) if node.is_portable.swap(true, Ordering::Relaxed) => {}
             Err(reason) => {
-                tracing::warn!(%reason, "using epoll and disk threads, which are slower");
+                tracing::warn!(%reason, "using epoll and disk threads, which are slower")
             }
         }
     }
@@ -141,10 +141,8 @@ fn open_views(shard: &mut Shard, node: &Node, io: &IoPort) -> Result<(), OpenErr
     });
     let reporting = shard.open_views(ViewOptions { read_index, is_ordered, listener });
     if reporting == Reporting::Nothing && node.on_removal.is_some() {
-        return Err(invalid_option(
-            "storage",
-            "`on_removal` needs a backend with `Records::observe`",
-        ));
+        let problem = "`on_removal` needs a backend with `Records::observe`";
+        return Err(invalid_option("storage", problem));
     }
     let loaded: Result<(), Box<dyn std::error::Error>> =
         shard.load_keys(|| Ok(io.drive(io.has_submissions() || io.in_flight() > 0)?));
@@ -166,10 +164,9 @@ fn open_store(
 ) -> Result<Box<dyn Storage>, OpenError> {
     let count = node.layout.shard_count;
     let config = &node.config;
-    let token_key = node.token_keys.current().clone();
     let options = Options {
         range: ShardRange::new(index, count),
-        token_key,
+        token_key: node.token_keys.current().clone(),
         disk: data.filter(|_| config.is_on_disk()).map(|data| data.options(config, index, io)),
         memory_bytes_max: config.max_memory.map(|bytes| bytes / u64::from(count)),
         eviction: config.eviction,
@@ -182,12 +179,6 @@ fn open_store(
 
 /// Formats an error and its chain of causes as one line.
 pub(super) fn describe(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }

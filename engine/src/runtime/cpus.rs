@@ -14,6 +14,9 @@ const KERNEL_MIN: (u32, u32) = (6, 1);
 /// Kernels whose io_uring has known bugs.
 const KERNELS_WITH_BUGS: [(u32, u32, u32); 2] = [(6, 1, 141), (6, 15, 4)];
 
+/// Maximum number of engine cores that are counted per CPU.
+const SLOTS_PER_CPU: usize = 16;
+
 /// Rejects a kernel that is too old, and warns about one with known bugs.
 pub(crate) fn check_kernel() -> Result<(), OpenError> {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
@@ -93,14 +96,9 @@ fn claim(
     let others = candidates.iter().filter(|cpu| !chosen.contains(cpu)).copied();
     let others: Vec<usize> = others.take(count - chosen.len()).collect();
     chosen.extend(others);
-    // In the order of `candidates`.
-    let rank = |cpu: &usize| candidates.iter().position(|candidates| candidates == cpu);
-    chosen.sort_by_key(rank);
+    chosen.sort_by_key(|cpu| candidates.iter().position(|candidate| candidate == cpu));
     CpuClaims { cpus: chosen, _claims: claims }
 }
-
-/// Maximum number of engine cores that are counted per CPU.
-const SLOTS_PER_CPU: usize = 16;
 
 /// Claims a slot on a CPU, unless another engine on this machine holds it. A slot is a socket in
 /// the abstract namespace, which the kernel releases when the process exits.
@@ -128,11 +126,8 @@ fn quota() -> usize {
         rustix::thread::sched_setaffinity(None, &mask).ok()?;
         std::thread::available_parallelism().ok()
     };
-    let count = std::thread::Builder::new()
-        .spawn(query_quota)
-        .ok()
-        .and_then(|thread| thread.join().ok()?);
-    count.map_or(usize::MAX, usize::from)
+    let thread = std::thread::Builder::new().spawn(query_quota).ok();
+    thread.and_then(|it| it.join().ok()?).map_or(usize::MAX, usize::from)
 }
 
 /// Returns the package and core ID of a CPU. If they are unknown, the CPU counts as its own
@@ -142,10 +137,7 @@ fn physical_core(cpu: usize) -> (usize, usize) {
         let path = format!("/sys/devices/system/cpu/cpu{cpu}/topology/{name}");
         fs::read_to_string(path).ok()?.trim().parse::<usize>().ok()
     };
-    match (read("physical_package_id"), read("core_id")) {
-        (Some(package), Some(core)) => (package, core),
-        _ => (usize::MAX, cpu),
-    }
+    read("physical_package_id").zip(read("core_id")).unwrap_or((usize::MAX, cpu))
 }
 
 /// Orders CPUs by preference: one per physical core first, then their hyperthread siblings.
@@ -178,8 +170,7 @@ mod tests {
 
     #[test]
     fn invalid_core_counts_are_refused_by_name() {
-        let refused =
-            |cores| choose(&cores).map(|cpu_claims| cpu_claims.cpus).unwrap_err().to_string();
+        let refused = |cores| choose(&cores).err().unwrap().to_string();
         assert!(refused(Cores::Count(100_000)).starts_with("cores: 100000 requested"));
         assert!(refused(Cores::Count(0)).starts_with("cores: 0 requested"));
         assert!(refused(Cores::Cpus(vec![65_000])).starts_with("cpus: "));
@@ -195,7 +186,7 @@ mod tests {
         assert_eq!(claim(&[0, 2, 1, 3], 1, take).cpus, [1]);
         assert_eq!(claim(&[0, 2, 1, 3], 2, take).cpus, [0, 3]);
         assert_eq!(claim(&[0, 2, 1, 3], 4, take).cpus, [0, 2, 1, 3]);
-        assert_eq!(claim(&[0, 2], 2, |_, _| None).cpus, [0, 2], "without a way to tell");
+        assert_eq!(claim(&[0, 2], 2, |_, _| None).cpus, [0, 2], "no slot can be claimed");
     }
 
     #[test]

@@ -17,18 +17,11 @@ pub(crate) struct Data {
 
 impl Data {
     /// Opens the configured directory, creating it with `shard_count` shards if missing.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`OpenError`] if the directory is unusable or its shard count conflicts with the
-    /// `shards` option.
+    /// Fails if its shard count conflicts with the `shards` option.
     pub(crate) fn open(config: &Config, shard_count: u16) -> Result<Self, OpenError> {
         let token_secret = random_secret();
         let new = DirectorySettings { shard_count, segment_bytes: config.segment, token_secret };
-        #[cfg_attr(
-            not(feature = "file"),
-            expect(unused_mut, reason = "only `file` gets more shards")
-        )]
+        #[cfg_attr(not(feature = "file"), expect(unused_mut, reason = "only `file` reshards"))]
         let mut directory = Directory::open_or_create(&config.data, &new)?;
         if let Some(configured) = config.shards
             && configured != directory.shard_count()
@@ -37,31 +30,13 @@ impl Data {
             return Err(OpenError::Option {
                 option: "shards",
                 problem: format!(
-                    "{} was created with {found} shards and cannot have {configured}; omit the option, \
-                     or restore a snapshot into a new directory",
+                    "{} was created with {found} shards and cannot have {configured}; omit the \
+                     option, or restore a snapshot into a new directory",
                     config.data.display()
                 ),
             });
         }
-        let method = match config.sync {
-            Some(method) => method,
-            // The directory holds only the identity and the topology, so skip the benchmark.
-            None if !config.is_on_disk() => SyncMethod::Fdatasync,
-            None => {
-                let data_error = |source| {
-                    let path = config.data.display().to_string();
-                    OpenError::Data { path, source }
-                };
-                let probed = probe(directory.path()).map_err(data_error)?;
-                if probed.took.is_none() {
-                    tracing::warn!(
-                        path = %config.data.display(),
-                        "the disk is full; serving only reads and deletions, and skipping the sync benchmark"
-                    );
-                }
-                probed.method
-            }
-        };
+        let method = select_sync_method(config, &directory)?;
         #[cfg(feature = "file")]
         if config.is_resharded && config.storage == "file" && config.cluster.address.is_none() {
             add_shards(&mut directory, shard_count, method)?;
@@ -81,7 +56,6 @@ impl Data {
         &self.directory
     }
 
-    /// Returns the options for the store of a shard.
     pub(crate) fn options(&self, config: &Config, shard: u16, io: &IoPort) -> DiskOptions {
         DiskOptions {
             directory: self.directory.shard(shard),
@@ -96,6 +70,27 @@ impl Data {
     }
 }
 
+/// Returns the configured sync method, or benchmarks the disk to find the faster one.
+fn select_sync_method(config: &Config, directory: &Directory) -> Result<SyncMethod, OpenError> {
+    if let Some(method) = config.sync {
+        return Ok(method);
+    }
+    if !config.is_on_disk() {
+        // The directory holds only the identity and the topology.
+        return Ok(SyncMethod::Fdatasync);
+    }
+    let path = config.data.display();
+    let data_error = |source| OpenError::Data { path: path.to_string(), source };
+    let probed = probe(directory.path()).map_err(data_error)?;
+    if probed.took.is_none() {
+        tracing::warn!(
+            %path,
+            "the disk is full; serving only reads and deletions, and skipping the sync benchmark"
+        );
+    }
+    Ok(probed.method)
+}
+
 /// Reshards a `file` directory to `count` shards if it has fewer. If the copy fails, the engine
 /// runs with the existing shards.
 #[cfg(feature = "file")]
@@ -107,11 +102,8 @@ fn add_shards(directory: &mut Directory, count: u16, method: SyncMethod) -> Resu
     if count <= directory.shard_count() || was_member || !has_only_logs(directory) {
         return Ok(());
     }
-    tracing::info!(
-        from = directory.shard_count(),
-        to = count,
-        "copying all records into more shards"
-    );
+    let from = directory.shard_count();
+    tracing::info!(from, to = count, "copying all records into more shards");
     let fill = |from: &Directory, to: &Directory| -> Result<(), Box<dyn std::error::Error>> {
         let all = Window::up_to(gridkv_cluster::Version::MAX.timestamp);
         let restored = restore(std::slice::from_ref(from), all, to, method)?;

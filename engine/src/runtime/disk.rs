@@ -7,6 +7,9 @@ use gridkv_storage::disk::Submission;
 
 use super::state::CoreState;
 
+/// Maximum wait for a completion at shutdown, after which the disk threads are checked again.
+const POLL_TIMEOUT: Duration = Duration::from_millis(100);
+
 impl CoreState {
     /// Handles the completion of a disk operation.
     #[expect(clippy::needless_pass_by_value, reason = "an operation completes once")]
@@ -15,6 +18,7 @@ impl CoreState {
         // ring receives only the operations of this port, so this completes one of them.
         unsafe { self.io.complete(completed.token(), completed.result()) };
     }
+
     /// Submits the stores' disk operations to the ring.
     pub(crate) fn submit_io(&mut self, ring: &mut DataRing) {
         self.io.run_threads();
@@ -35,8 +39,11 @@ impl CoreState {
             if self.io.in_flight() == 0 {
                 return;
             }
-            if let Err(error) = ring.turn(Wait::AtMost(Duration::from_millis(100))) {
-                tracing::error!(%error, "I/O polling failed during shutdown; abandoning in-flight disk operations");
+            if let Err(error) = ring.turn(Wait::AtMost(POLL_TIMEOUT)) {
+                tracing::error!(
+                    %error,
+                    "I/O polling failed during shutdown; abandoning in-flight disk operations"
+                );
                 return;
             }
             while let Some(event) = ring.next_event() {

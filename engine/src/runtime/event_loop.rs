@@ -19,6 +19,7 @@ use gridkv_net::ring::Wait;
 use super::executor::{self, Watched};
 use super::host::Host;
 use super::mailbox::{Mailbox, Message};
+use super::node::CONTROL_CORE;
 use super::plugin::{Driver, DriverEvent};
 use super::routing;
 use super::state::CoreState;
@@ -41,11 +42,11 @@ const DEFERRED_COUNT_MAX: usize = 1_024;
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
 const FINISH_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Number of index slots scanned for expired records: per tick, per chunk, and per iteration while
-/// many are expired. Every record found may have to be freed.
+/// Number of index slots scanned for expired records per tick, and between checks of the time.
 const EXPIRY_BUDGET_TICK: usize = 16 << 10;
 const EXPIRY_BUDGET_CHUNK: usize = 256;
-const EXPIRY_BUDGET_ITERATION: usize = 256;
+/// While a chunk has this many expired records, every iteration scans another one.
+const MANY_EXPIRED: usize = EXPIRY_BUDGET_CHUNK / 16;
 
 /// An iteration that has run this long scans no further chunk.
 const EXPIRY_TIME_ITERATION: Duration = Duration::from_micros(500);
@@ -65,15 +66,12 @@ struct EventLoop<'a, D> {
     next_tick: Instant,
     /// The end of the latest iteration.
     ended_at: Instant,
-    /// The time since which the core has been idle.
     idle_since: Option<Instant>,
     has_many_expired: bool,
     /// Number of slots left to scan for the latest tick.
     expiry_slots_left: usize,
     is_stopping: bool,
-    /// State for adaptive spinning: a flag that an in-process caller was served in the latest
-    /// iteration and may call again immediately, the history of whether spinning paid off, and the
-    /// start of the current spin.
+    /// True if the latest iteration served an in-process caller, which may call again immediately.
     has_served_caller: bool,
     caller_spin: AdaptiveSpin,
     spinning_since: Option<Instant>,
@@ -89,10 +87,7 @@ pub(crate) struct Alarms {
 
 /// Runs a core until its node quits.
 ///
-/// # Panics
-///
-/// Panics if an invariant of the core is violated or the ring fails. The caller then stops the
-/// core.
+/// Panics if an invariant is violated or the ring fails. The caller then stops the core.
 pub(crate) async fn run(
     driver: &mut impl Driver,
     mailbox: &Mailbox,
@@ -127,8 +122,7 @@ pub(crate) async fn run(
             wait = event_loop.choose_wait(is_busy);
         }
     }
-    let state = event_loop.driver.state();
-    state.node.ports[state.id].set_closing();
+    event_loop.driver.state().port().set_closing();
     event_loop.finish();
 }
 
@@ -138,8 +132,7 @@ impl<D: Driver> EventLoop<'_, D> {
         let (state, ring) = self.driver.parts();
         state.submit_io(ring);
         let polled = ring.turn(wait);
-        let bell = state.node.ports[state.id].bell();
-        bell.wake_up();
+        state.port().bell().wake_up();
         polled.expect("the data ring is valid");
         state.io.reap_threads();
         state.counters.iteration_count += 1;
@@ -187,7 +180,7 @@ impl<D: Driver> EventLoop<'_, D> {
             && state.core.is_settled()
             && self.deferred.is_empty()
         {
-            state.node.ports[state.id].set_drained();
+            state.port().set_drained();
         }
         has_run
             || has_progressed
@@ -292,11 +285,10 @@ impl<D: Driver> EventLoop<'_, D> {
             }
             Idle::Auto | Idle::Park | Idle::Batch(_) => {}
         }
-        let bell = state.node.ports[state.id].bell();
-        bell.fall_asleep();
+        state.port().bell().fall_asleep();
+        // Check again, because a sender that saw the core awake did not wake it.
         if self.has_mail() {
-            let state = self.driver.state();
-            state.node.ports[state.id].bell().wake_up();
+            self.driver.state().port().bell().wake_up();
             return Wait::No;
         }
         let (state, _) = self.driver.parts();
@@ -342,7 +334,7 @@ impl<D: Driver> EventLoop<'_, D> {
         let can_resume = !self.deferred.is_empty() && !self.driver.state().core.is_full();
         can_resume
             || self.has_more_for_subscribers()
-            || (!self.mailbox.receiver.is_empty() && self.may_read_mail())
+            || (!self.mailbox.is_empty() && self.may_read_mail())
     }
 
     /// Returns the maximum time that the core may sleep without an event, measured from the start
@@ -362,7 +354,7 @@ impl<D: Driver> EventLoop<'_, D> {
         // Submit this iteration's output before the core sleeps.
         ring.turn(Wait::No).expect("the data ring is valid");
         ring.notify(true);
-        state.node.ports[state.id].bell().fall_asleep();
+        state.port().bell().fall_asleep();
         let has_mail = self.has_mail();
         let (state, ring) = self.driver.parts();
         let must_stay_awake =
@@ -385,7 +377,7 @@ impl<D: Driver> EventLoop<'_, D> {
         }
         let (state, ring) = self.driver.parts();
         state.tasks.swap_shards(&mut state.core);
-        state.node.ports[state.id].bell().wake_up();
+        state.port().bell().wake_up();
         ring.notify(false);
         self.activity.reset();
     }
@@ -407,7 +399,7 @@ impl<D: Driver> EventLoop<'_, D> {
             self.handle_message(message);
         }
         while !is_budget_spent(received, requests) && self.may_read_mail() {
-            let Ok(message) = self.mailbox.receiver.try_recv() else { break };
+            let Ok(message) = self.mailbox.try_recv() else { break };
             received += 1;
             let must_wait = self.driver.state().core.is_full() || !self.deferred.is_empty();
             if must_wait && accesses_keys(&message) {
@@ -418,8 +410,7 @@ impl<D: Driver> EventLoop<'_, D> {
             }
         }
         if received > 0 {
-            let state = self.driver.state();
-            state.node.ports[state.id].notify_capacity();
+            self.driver.state().port().notify_capacity();
         }
         MailboxProgress { count: received, has_more: is_budget_spent(received, requests) }
     }
@@ -487,7 +478,7 @@ impl<D: Driver> EventLoop<'_, D> {
             self.next_tick = state.now + TICK;
             state.routing.is_due = true;
             state.recorder.on_timer(state.now, &state.counters);
-            if state.id == 0 {
+            if state.id == CONTROL_CORE {
                 state.node.snapshots.start_if_due(&state.node);
             }
             self.driver.handle(DriverEvent::Timer);
@@ -500,15 +491,15 @@ impl<D: Driver> EventLoop<'_, D> {
             loop {
                 self.expiry_slots_left = self.expiry_slots_left.saturating_sub(EXPIRY_BUDGET_CHUNK);
                 let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_CHUNK);
-                self.has_many_expired |= collected >= EXPIRY_BUDGET_CHUNK / 16;
+                self.has_many_expired |= collected >= MANY_EXPIRED;
                 // Even a busy core scans one chunk per iteration, so the scan always completes.
                 if self.expiry_slots_left == 0 || state.now.elapsed() >= EXPIRY_TIME_ITERATION {
                     break true;
                 }
             }
         } else if self.has_many_expired {
-            let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_ITERATION);
-            self.has_many_expired = collected >= EXPIRY_BUDGET_ITERATION / 16;
+            let collected = state.core.collect_expired(state.time(), EXPIRY_BUDGET_CHUNK);
+            self.has_many_expired = collected >= MANY_EXPIRED;
             true
         } else {
             false
@@ -535,7 +526,6 @@ struct MailboxProgress {
     has_more: bool,
 }
 
-/// Returns the number of requests in a message.
 fn request_count(message: &Message) -> usize {
     match message {
         Message::Mail(Mail::RequestBatch(batch)) => batch.count(),

@@ -29,8 +29,9 @@ use crate::runtime::spin;
 use crate::runtime::startup::{CoreLaunch, announce_stopped, log_if_panicked};
 
 /// How the host thread lets the core run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum RunMode {
+    #[default]
     Paused,
     SingleIteration,
     /// The core runs as many iterations as it needs.
@@ -38,6 +39,7 @@ enum RunMode {
 }
 
 /// State shared by a core and the application thread that hosts it.
+#[derive(Default)]
 pub(crate) struct Host {
     mode: Cell<RunMode>,
     /// How long the core may stay idle after its last iteration.
@@ -52,24 +54,8 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    const fn new() -> Self {
-        Self {
-            mode: Cell::new(RunMode::Paused),
-            idle_max: Cell::new(None),
-            has_stopped: Cell::new(false),
-            core: RefCell::new(None),
-            thread: RefCell::new(None),
-            alarm: OnceCell::new(),
-            shard_access: Cell::new(None),
-        }
-    }
-
     /// Called when the core starts. Combines the descriptors that wake the core into one epoll
     /// descriptor.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the process is out of file descriptors.
     pub(crate) fn start(&self, shard_access: ShardAccess, alarms: &Alarms) -> io::Result<()> {
         self.shard_access.set(Some(shard_access));
         let epoll_fd = epoll::create(epoll::CreateFlags::CLOEXEC)?;
@@ -118,12 +104,6 @@ impl Host {
         result
     }
 
-    /// Waits until the core has stopped.
-    async fn wait_until_stopped(&self) {
-        let never = self.wait(|| None::<()>).await;
-        assert!(never.is_none());
-    }
-
     /// Waits until `check` returns a value or the core has stopped.
     async fn wait<T>(&self, check: impl Fn() -> Option<T>) -> Option<T> {
         std::future::poll_fn(|context| {
@@ -136,7 +116,6 @@ impl Host {
         .await
     }
 
-    /// Called when the core has stopped.
     fn set_stopped(&self) {
         self.has_stopped.set(true);
         wake(&self.thread);
@@ -160,7 +139,8 @@ pub(crate) struct Hosted {
 impl Hosted {
     /// Starts a core on the current thread. Returns `None` after reporting a startup error.
     pub(crate) fn start<D: Driver>(launch: CoreLaunch) -> Option<Self> {
-        let (id, node, host) = (launch.id, Arc::clone(&launch.node), Rc::new(Host::new()));
+        let (id, node) = (launch.id, Arc::clone(&launch.node));
+        let host = Rc::new(Host::default());
         spin::set_core(true);
         // Do not pin the thread, because threads that it spawns would inherit the affinity.
         let Some((executor, core)) = launch.build::<D>(None, Some(Rc::clone(&host))) else {
@@ -170,7 +150,7 @@ impl Hosted {
         };
         let hosted = Self { id, node, host, executor };
         let (host, node) = (Rc::clone(&hosted.host), Arc::clone(&hosted.node));
-        hosted.run(async {
+        hosted.executor.run(async {
             let core = async move {
                 log_if_panicked(id, &core.await);
                 announce_stopped(id, &node);
@@ -202,22 +182,18 @@ impl Hosted {
     /// Runs one event loop iteration. Returns how long the core may stay idle, or `None` if it has
     /// stopped.
     pub(crate) fn run_iteration(&self) -> Option<Duration> {
-        self.run(self.host.run_iteration())
+        self.executor.run(self.host.run_iteration())
     }
 
     /// Runs a future to completion while driving the core.
     pub(crate) fn drive_with<T>(&self, future: impl Future<Output = T>) -> T {
-        self.run(self.host.drive_with(future))
-    }
-
-    /// Runs the executor until `future` completes.
-    fn run<T>(&self, future: impl Future<Output = T>) -> T {
-        self.executor.run(future)
+        self.executor.run(self.host.drive_with(future))
     }
 
     /// Runs the core until the node has quit.
     pub(crate) fn finish(&self) {
-        self.drive_with(self.host.wait_until_stopped());
+        // Without a value to wait for, the wait ends only when the core stops.
+        self.drive_with(self.host.wait(|| None::<()>));
         spin::set_core(false);
     }
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
 use crossbeam_channel::{Receiver, Sender, TrySendError};
-use event_listener::Event;
+use event_listener::{Event, EventListener};
 use gridkv_core::core_forwarding::Mail;
 use gridkv_core::error::Error;
 use gridkv_core::job::Job;
@@ -47,7 +47,7 @@ pub(crate) enum Message {
     Job(Box<dyn Job>),
     /// A closure to run.
     Call(Call),
-    /// A closure that accesses keys.
+    /// A closure that runs part of an API batch. It accesses keys, so it may be deferred.
     Items(Call),
     /// Requests, replies or transaction steps from another core.
     Mail(Mail),
@@ -77,9 +77,7 @@ pub(crate) struct Port {
 }
 
 /// The receiving end of a core's mailbox.
-pub(crate) struct Mailbox {
-    pub(crate) receiver: Receiver<Message>,
-}
+pub(crate) type Mailbox = Receiver<Message>;
 
 impl Port {
     pub(crate) fn new(bell: Arc<Doorbell>) -> (Self, Mailbox) {
@@ -93,18 +91,14 @@ impl Port {
             drained: AtomicBool::new(false),
             closing: AtomicBool::new(false),
         };
-        (port, Mailbox { receiver })
+        (port, receiver)
     }
 
     pub(crate) fn bell(&self) -> &Arc<Doorbell> {
         &self.bell
     }
 
-    /// Posts a message without waiting.
-    ///
-    /// # Errors
-    ///
-    /// Returns the message if the mailbox is full or its core has stopped.
+    /// Posts a message without waiting. Returns it if the mailbox is full or its core has stopped.
     pub(crate) fn try_post(&self, message: Message) -> Result<(), TrySendError<Message>> {
         if self.is_stopped() {
             return Err(TrySendError::Disconnected(message));
@@ -129,26 +123,20 @@ impl Port {
         }
     }
 
-    /// Posts a message, waiting while the mailbox is full.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Closed`] if the core has stopped.
+    /// Posts a message, waiting while the mailbox is full. Fails if the core has stopped.
     pub(crate) async fn post(&self, mut message: Message) -> Result<(), Error> {
+        let mut listener: Option<EventListener> = None;
         loop {
             match self.try_post(message) {
                 Ok(()) => return Ok(()),
                 Err(TrySendError::Disconnected(_)) => return Err(Error::Closed),
                 Err(TrySendError::Full(returned)) => message = returned,
             }
-            // Register and then retry, so that capacity freed in between is not missed.
-            let capacity_freed = self.capacity_freed.listen();
-            match self.try_post(message) {
-                Ok(()) => return Ok(()),
-                Err(TrySendError::Disconnected(_)) => return Err(Error::Closed),
-                Err(TrySendError::Full(returned)) => message = returned,
+            match listener.take() {
+                // Register and then retry, so that capacity freed in between is not missed.
+                None => listener = Some(self.capacity_freed.listen()),
+                Some(listener) => listener.await,
             }
-            capacity_freed.await;
         }
     }
 
@@ -157,7 +145,6 @@ impl Port {
         self.capacity_freed.notify(usize::MAX);
     }
 
-    /// Returns true if the core has stopped.
     pub(crate) fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
     }

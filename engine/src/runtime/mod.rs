@@ -11,8 +11,8 @@
 //!            +--> timers: expiry, timeouts ---> yield to tasks, or sleep -+
 //! ```
 //!
-//! [`state`] holds what one core owns and [`node`] what all cores share. [`event_loop`] runs a core.
-//! Sessions and peer links take part through the traits in [`plugin`].
+//! [`state`] holds what one core owns and [`node`] what all cores share. [`event_loop`] runs a
+//! core. Sessions and peer links take part through the traits in [`plugin`].
 //!
 //! # Invariants
 //!

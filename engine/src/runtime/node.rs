@@ -77,7 +77,6 @@ pub(crate) struct Node {
     /// True while clients are directed to other nodes in preparation for shutdown.
     pub(crate) draining: AtomicBool,
     pub(crate) shutdown_requested: AtomicBool,
-    /// The filter for log messages.
     pub(crate) log: Mutex<String>,
 }
 

@@ -125,8 +125,8 @@ pub(crate) trait Cluster: Send + Sync {
         budget: usize,
     ) -> Pending<'a, Result<Option<ScanStep<Vec<u8>>>, Error>>;
 
-    /// Starts a scheduled snapshot on all members, unless `should_stop` returns true because another
-    /// member has already started it. Blocks the calling thread.
+    /// Starts a scheduled snapshot on all members, unless `should_stop` returns true because
+    /// another member has already started it. Blocks the calling thread.
     fn start_scheduled_snapshot(
         &self,
         handle: &Handle,
@@ -178,6 +178,7 @@ pub(crate) trait Driver: 'static {
 
     fn state(&self) -> &CoreState;
 
+    /// Borrows the state and the ring together.
     fn parts(&mut self) -> (&mut CoreState, &mut DataRing);
 
     /// Handles the ring's events, and serves the clients that are ready. Returns whether there was

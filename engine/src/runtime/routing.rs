@@ -23,14 +23,9 @@ pub(crate) struct PubSub {
 
 impl PubSub {
     pub(crate) fn new(core_count: usize, is_replicated: bool) -> Self {
-        Self {
-            directory: Arc::new(if is_replicated {
-                Directory::of_cluster()
-            } else {
-                Directory::default()
-            }),
-            backlogs: std::iter::repeat_with(Arc::default).take(core_count).collect(),
-        }
+        let directory = if is_replicated { Directory::of_cluster() } else { Directory::default() };
+        let backlogs = (0..core_count).map(|_| Arc::default()).collect();
+        Self { directory: Arc::new(directory), backlogs }
     }
 }
 
@@ -43,9 +38,14 @@ pub(crate) struct Routing {
     pub(crate) is_due: bool,
     /// Completions of embedded API publishers that are held back by congestion.
     pub(crate) held: Vec<Call>,
-    /// Completions of subscribe calls, each with the interest version that it waits for and a
-    /// deadline.
-    unconfirmed: VecDeque<(u64, Instant, Message)>,
+    unconfirmed: VecDeque<PendingSubscribe>,
+}
+
+/// A subscribe call that completes once the other nodes have confirmed this interest version.
+struct PendingSubscribe {
+    version: u64,
+    deadline: Instant,
+    completion: Message,
 }
 
 impl Routing {
@@ -60,12 +60,12 @@ impl Routing {
         }
     }
 
+    /// Returns true if the oldest subscribe call is confirmed or has timed out.
     #[inline]
     fn has_confirmed(&self, now: Instant) -> bool {
-        let is_ready = |(version, deadline, _): &(u64, Instant, Message)| {
-            *version <= self.router.directory().confirmed_version() || *deadline <= now
-        };
-        self.unconfirmed.front().is_some_and(is_ready)
+        self.unconfirmed.front().is_some_and(|call| {
+            call.version <= self.router.directory().confirmed_version() || call.deadline <= now
+        })
     }
 }
 
@@ -78,12 +78,11 @@ impl CoreState {
     /// Runs `call` once the other nodes know of all current subscriptions, or after
     /// `request_timeout`.
     pub(crate) fn when_confirmed<C: CallTarget>(&mut self, call: Call<C>) {
-        let deadline = self.now + self.settings.cluster.request_timeout;
-        self.routing.unconfirmed.push_back((
-            self.node.pubsub.directory.interest_version(),
-            deadline,
-            C::message(call),
-        ));
+        self.routing.unconfirmed.push_back(PendingSubscribe {
+            version: self.node.pubsub.directory.interest_version(),
+            deadline: self.now + self.settings.cluster.request_timeout,
+            completion: C::message(call),
+        });
         self.node.announce_interest();
     }
 }
@@ -110,9 +109,9 @@ fn route_now(driver: &mut impl Driver) {
     }
     while driver.state().routing.has_confirmed(driver.state().now) {
         let (state, _) = driver.parts();
-        match state.routing.unconfirmed.pop_front() {
-            Some((_, _, Message::Call(call))) => call(state),
-            Some((_, _, Message::Plugin(call))) => driver.handle(DriverEvent::Message(call)),
+        match state.routing.unconfirmed.pop_front().map(|it| it.completion) {
+            Some(Message::Call(call)) => call(state),
+            Some(Message::Plugin(call)) => driver.handle(DriverEvent::Message(call)),
             _ => unreachable!("only calls wait for a confirmation"),
         }
     }

@@ -18,7 +18,9 @@ pub(crate) const SPIN_TIME: Duration = Duration::from_micros(20);
 
 /// While spinning is unsuccessful, it is attempted only once in this many waits.
 const RETRY_PERIOD: u8 = 64;
+/// A success adds 1 to the score, up to this limit. Spinning backs off at a negative score.
 const SCORE_MAX: i8 = 8;
+const FAILURE_PENALTY: i8 = 3;
 
 /// Tracks how often recent spins have succeeded.
 #[derive(Clone, Copy, Debug, Default)]
@@ -44,12 +46,13 @@ impl AdaptiveSpin {
 
     /// Records that the reply did not arrive in time.
     pub(crate) fn record_failure(&mut self) {
-        self.score = (self.score - 3).max(-1);
+        self.score = (self.score - FAILURE_PENALTY).max(-1);
     }
 }
 
 thread_local! {
-    static SPIN: Cell<AdaptiveSpin> = const { Cell::new(AdaptiveSpin { score: 0, skipped_count: 0 }) };
+    static SPIN: Cell<AdaptiveSpin> =
+        const { Cell::new(AdaptiveSpin { score: 0, skipped_count: 0 }) };
     /// True if this thread blocks until its single call completes.
     static IS_BLOCKED: Cell<bool> = const { Cell::new(false) };
     /// The number of calls that this thread has started to wait for.
@@ -59,12 +62,10 @@ thread_local! {
     static IS_CORE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Records whether this thread runs a core.
 pub(crate) fn set_core(is_core: bool) {
     IS_CORE.set(is_core);
 }
 
-/// Returns whether this thread runs a core.
 #[inline]
 pub(crate) fn is_core() -> bool {
     IS_CORE.get()
@@ -140,7 +141,6 @@ fn spin_for<F: Future + Unpin>(idle: Idle, reply: &mut F) -> Option<F::Output> {
 mod tests {
     use super::*;
 
-    /// After repeated failures, spinning is attempted only occasionally until it succeeds again.
     #[test]
     fn useless_spinning_backs_off_until_it_pays() {
         let mut spin = AdaptiveSpin::default();

@@ -32,11 +32,10 @@ impl Plugin for Standalone {
             ("cluster", config.cluster.address.is_some()),
             ("join", !config.cluster.join.is_empty()),
         ];
-        let set = options.into_iter().find(|(_, is_set)| *is_set);
-        set.map_or_else(
-            || Ok(Opened::default()),
-            |(option, _)| Err(invalid_option(option, NEEDS_NODE)),
-        )
+        match options.into_iter().find(|(_, is_set)| *is_set) {
+            Some((option, _)) => Err(invalid_option(option, NEEDS_NODE)),
+            None => Ok(Opened::default()),
+        }
     }
 
     fn start_admin(&self, _: SocketAddr, _: Handle) -> Result<Guard, OpenError> {
@@ -76,10 +75,8 @@ impl Driver for StandaloneCore {
     }
 
     fn drain(&mut self, _: Now) {
-        assert!(
-            self.state.core.poll_output().is_none(),
-            "the core has no outputs without clients or peers"
-        );
+        let output = self.state.core.poll_output();
+        assert!(output.is_none(), "the core has no outputs without clients or peers");
     }
 
     fn has_work(&self) -> bool {

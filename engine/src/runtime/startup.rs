@@ -88,11 +88,9 @@ fn check_descriptors(core_count: usize) -> Result<(), OpenError> {
     if left < needed { Err(OpenError::Descriptors { needed, left }) } else { Ok(()) }
 }
 
-/// Creates the port and the mailbox of each core.
 fn ports(core_count: usize) -> Result<(Vec<Port>, Vec<Mailbox>), OpenError> {
-    let bells = (0..core_count).map(|_| Doorbell::new());
-    let bells = bells.collect::<Result<Vec<_>, _>>().map_err(|error| core_error(0, &error))?;
-    Ok(bells.into_iter().map(|bell| Port::new(Arc::new(bell))).unzip())
+    let create = |_| Doorbell::new().map(|doorbell| Port::new(Arc::new(doorbell)));
+    (0..core_count).map(create).collect::<Result<_, _>>().map_err(|error| core_error(0, &error))
 }
 
 /// Opens the data directory if the node needs one. Also returns the number of shards.
@@ -128,11 +126,7 @@ pub(crate) struct CoreLaunch {
 
 impl Threads {
     /// Starts a node. All its cores are running when this returns. If `is_host` is true, the last
-    /// one runs on the current thread.
-    ///
-    /// # Errors
-    ///
-    /// [`OpenError`]; nothing is left running.
+    /// one runs on the current thread. After an error, nothing is left running.
     pub(crate) fn start<D: Driver>(
         mut config: Config,
         plugin: Box<dyn Plugin>,
@@ -146,19 +140,14 @@ impl Threads {
         check_descriptors(core_count)?;
         let (ports, mailboxes) = ports(core_count)?;
         let started_wall = wall_time();
-        let Opened {
-            extensions: plugin_state,
-            listeners,
-            guard: socket_files,
-            token_secret,
-            cluster,
-        } = plugin.open(&config, core_count, data.as_deref(), started_wall)?;
+        let resources = plugin.open(&config, core_count, data.as_deref(), started_wall)?;
+        let Opened { listeners, guard: socket_files, token_secret, cluster, .. } = resources;
         let Extensions { registry, services, on_removal } = extensions;
         let reader_count = config.shared_reads.map_or(0, |_| shard_count.into());
         let node = Arc::new(Node {
             process: Process::current(),
             plugin,
-            extensions: plugin_state,
+            extensions: resources.extensions,
             cluster,
             change_logs: config.change_log.map(|_| ChangeLogs::new(shard_count, core_count)),
             pubsub: PubSub::new(core_count, config.cluster.address.is_some()),
@@ -201,7 +190,8 @@ impl Threads {
         registry: Registry,
         services: Vec<Service>,
     ) -> Result<Option<Hosted>, OpenError> {
-        let (registry, services): (_, Arc<[Service]>) = (Arc::new(registry), services.into());
+        let registry = Arc::new(registry);
+        let services: Arc<[Service]> = services.into();
         let (started, start_results) = crossbeam_channel::unbounded();
         let mut hosted_launch = None;
         for (id, mailbox) in mailboxes.into_iter().enumerate() {
@@ -252,19 +242,13 @@ impl Threads {
     }
 
     /// Stops accepting requests, sends outstanding replies, and stops the cores.
-    ///
-    /// # Errors
-    ///
-    /// [`ShutdownError`] lists the cores that panicked and those that did not stop. The threads of
-    /// the latter are left running.
+    /// The thread of a core that does not stop in time is left running.
     pub(crate) fn stop(&mut self) -> Result<(), ShutdownError> {
         if !self.node.process.is_current() {
             // In a forked child, the threads, socket files and directory lock belong to the parent.
-            std::mem::forget((
-                take(&mut self.threads),
-                take(&mut self.socket_files),
-                self.data.take(),
-            ));
+            std::mem::forget(take(&mut self.threads));
+            std::mem::forget(self.socket_files.take());
+            std::mem::forget(self.data.take());
             std::mem::forget(Arc::clone(&self.node));
             return Ok(());
         }
@@ -334,7 +318,6 @@ fn run_core<D: Driver>(launch: CoreLaunch) {
     announce_stopped(id, &node);
 }
 
-/// Logs an error if a core ended with a panic.
 pub(crate) fn log_if_panicked(core: usize, outcome: &std::thread::Result<()>) {
     if outcome.is_err() {
         tracing::error!(core, "a core panicked and has stopped; the other cores keep running");

@@ -9,6 +9,7 @@ use gridkv_core::machine::Core;
 use gridkv_storage::disk::IoPort;
 use gridkv_storage::{LogStats, Stats};
 
+use super::mailbox::Port;
 use super::routing::Routing;
 use super::tasks::{ShardAccess, Tasks};
 use crate::config::Config;
@@ -38,6 +39,12 @@ pub(crate) struct CoreState {
 }
 
 impl CoreState {
+    /// Returns the sending end of this core's own mailbox.
+    #[inline]
+    pub(crate) fn port(&self) -> &Port {
+        &self.node.ports[self.id]
+    }
+
     /// Returns shard access for an application task.
     pub(crate) fn shard_access(&self) -> ShardAccess {
         ShardAccess::new(&self.tasks, self.id)

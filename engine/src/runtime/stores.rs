@@ -8,9 +8,7 @@ use super::state::CoreState;
 impl CoreState {
     /// Returns the monotonic time of the current iteration, on the stores' clock.
     pub(crate) fn instant(&self) -> Instant {
-        let since_start =
-            self.now.max(self.mail_at).saturating_duration_since(self.node.started_at);
-        Instant::ZERO + since_start
+        Instant::ZERO + self.now.max(self.mail_at).saturating_duration_since(self.node.started_at)
     }
 
     /// Returns the time of the current iteration for state machines, with a fresh wall clock
@@ -27,15 +25,14 @@ impl CoreState {
 
     /// Publishes to the change stream the new changes that a crash can no longer undo.
     pub(crate) fn publish_changes(&mut self) {
-        if let Some(change_logs) = &self.node.change_logs {
-            // Visit every shard, because each has its own change log.
-            let published =
-                self.core.shards.iter_mut().filter_map(|it| it.publish_changes().then_some(()));
-            if published.count() > 0 {
-                change_logs.announce();
-                let node = &self.node;
-                change_logs.cores().for_each(|core| node.ports[core].bell().ring());
-            }
+        let Some(change_logs) = &self.node.change_logs else { return };
+        let mut has_published = false;
+        for shard in self.core.shards.iter_mut() {
+            has_published |= shard.publish_changes();
+        }
+        if has_published {
+            change_logs.announce();
+            change_logs.cores().for_each(|core| self.node.ports[core].bell().ring());
         }
     }
 }

@@ -41,13 +41,11 @@ thread_local! {
 }
 
 /// Inside an application task, yields once to verify that the task really yields. A `block_on` in
-/// the task would prevent the core from ever replying.
-///
-/// # Errors
-///
-/// [`Error::OnCore`] if the task does not yield.
+/// the task would prevent the core from ever replying, and fails with [`Error::OnCore`].
 pub(crate) fn check_yielding() -> impl Future<Output = Result<(), Error>> {
-    let (step, mut is_polled, mut blocked_since) = (STEP_COUNT.get(), false, None);
+    let step = STEP_COUNT.get();
+    let mut is_polled = false;
+    let mut blocked_since = None;
     std::future::poll_fn(move |context| {
         if !IS_IN_STEP.get() || STEP_COUNT.get() != step {
             return Poll::Ready(Ok(()));
@@ -94,9 +92,7 @@ pub(crate) struct Tasks {
     stalls: Rc<Stalls>,
     /// The core's shards, while tasks run.
     lent: RefCell<LentShards>,
-    /// True once shutdown has started.
     is_stopping: Cell<bool>,
-    /// The wakers of the tasks that wait for shutdown.
     wakers: RefCell<Vec<Waker>>,
 }
 
@@ -111,14 +107,6 @@ impl Tasks {
             lent: RefCell::default(),
             is_stopping: Cell::new(false),
             wakers: RefCell::default(),
-        }
-    }
-
-    /// Registers a new task, so that the executor keeps running.
-    fn register_task(self: &Rc<Self>) {
-        if self.running.replace(self.running.get() + 1) == 0 {
-            let tasks = Rc::clone(self);
-            executor::on_tasks(move || tasks.are_running());
         }
     }
 
@@ -173,10 +161,6 @@ impl Tasks {
 
 #[cfg(feature = "node")]
 impl Tasks {
-    fn catch_panic<F: Future>(task: F) -> impl Future<Output = std::thread::Result<F::Output>> {
-        futures_lite::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(task))
-    }
-
     /// Spawns `command` and delivers its reply to `reply_slot`. Must be called from the core's
     /// event loop.
     pub(crate) fn spawn(
@@ -186,19 +170,12 @@ impl Tasks {
         name: &'static str,
         command: impl Future<Output = Pieces> + 'static,
     ) {
-        self.register_task();
-        let command = timed(Rc::clone(&self.stalls), Some(name), command);
         let tasks = Rc::clone(self);
-        let task = async move {
-            match Self::catch_panic(command).await {
-                Ok(reply) => tasks.completed.borrow_mut().push((reply_slot, reply)),
-                // The event loop sees the flag and stops the core.
-                Err(_) => tasks.panicked.set(true),
-            }
-            tasks.running.set(tasks.running.get() - 1);
-            tasks.bell.ring();
-        };
-        executor::spawn(priority, task);
+        let command = timed(Rc::clone(&self.stalls), Some(name), command);
+        self.spawn_supervised(priority, async move {
+            let reply = command.await;
+            tasks.completed.borrow_mut().push((reply_slot, reply));
+        });
     }
 
     /// Spawns a task that no client is waiting for.
@@ -207,22 +184,26 @@ impl Tasks {
         priority: Priority,
         work: impl Future<Output = ()> + 'static,
     ) {
-        self.register_task();
-        let work = timed(Rc::clone(&self.stalls), None, work);
-        let tasks = Rc::clone(self);
-        let task = async move {
-            if Self::catch_panic(work).await.is_err() {
-                tasks.panicked.set(true);
+        self.spawn_supervised(priority, timed(Rc::clone(&self.stalls), None, work));
+    }
+
+    /// Spawns a task whose panic stops the core. See [`Tasks::take_done`].
+    fn spawn_supervised(
+        self: &Rc<Self>,
+        priority: Priority,
+        work: impl Future<Output = ()> + 'static,
+    ) {
+        let guard = Running::new(self);
+        let work = futures_lite::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(work));
+        executor::spawn(priority, async move {
+            if work.await.is_err() {
+                guard.0.panicked.set(true);
             }
-            tasks.running.set(tasks.running.get() - 1);
-            tasks.bell.ring();
-        };
-        executor::spawn(priority, task);
+            drop(guard);
+        });
     }
 
     /// Takes the replies of completed tasks.
-    ///
-    /// # Panics
     ///
     /// Panics if a task has panicked, so that the core stops as it would after its own panic.
     pub(crate) fn take_done(&self) -> Vec<(ReplySlot, Pieces)> {
@@ -236,7 +217,10 @@ struct Running(Rc<Tasks>);
 
 impl Running {
     fn new(tasks: &Rc<Tasks>) -> Self {
-        tasks.register_task();
+        if tasks.running.replace(tasks.running.get() + 1) == 0 {
+            let tasks = Rc::clone(tasks);
+            executor::on_tasks(move || tasks.are_running());
+        }
         Self(Rc::clone(tasks))
     }
 }
@@ -271,13 +255,7 @@ impl ShardAccess {
 
     /// Runs `work` with the shard of a token that this core owns.
     ///
-    /// # Errors
-    ///
-    /// [`Error::Closed`] if the core has stopped.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `work` calls `with_shard` again.
+    /// Fails with [`Error::Closed`] if the core has stopped, and panics if `work` reenters it.
     pub(crate) fn with_shard<T>(
         &self,
         token: Token,
@@ -285,8 +263,7 @@ impl ShardAccess {
     ) -> Result<T, Error> {
         let tasks = &self.running.0;
         let mut lent = tasks.lent.try_borrow_mut().expect("shard access is not reentrant");
-        let shard = lent.shard_of(token).ok_or(Error::Closed)?;
-        let shard = ShardGuard(shard);
+        let shard = ShardGuard(lent.shard_of(token).ok_or(Error::Closed)?);
         let result = work(shard.0);
         if shard.0.needs_ticks() {
             // Wake the event loop to write the changes to disk and publish them.
@@ -323,7 +300,7 @@ pub struct Stopping {
 
 impl std::fmt::Debug for Stopping {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Stopping").field("is_over", &self.tasks.is_stopping.get()).finish()
+        f.debug_struct("Stopping").field("is_stopping", &self.tasks.is_stopping.get()).finish()
     }
 }
 

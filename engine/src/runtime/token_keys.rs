@@ -15,12 +15,10 @@ pub(crate) struct TokenKeys {
 }
 
 impl TokenKeys {
-    /// Creates the keys for a node that starts with `initial`.
     pub(crate) const fn new(initial: TokenKey) -> Self {
         Self { initial, joined: OnceLock::new() }
     }
 
-    /// Returns the key in use.
     #[inline]
     pub(crate) fn current(&self) -> &TokenKey {
         self.joined.get().unwrap_or(&self.initial)

@@ -21,7 +21,7 @@ const PROTECTED: &[u8] =
     b"-DENIED this node has no password, so it serves only local clients; set a password \
     (--password, GRIDKV_PASSWORD) or use --protected-mode no\r\n";
 
-/// An accepted connection, with a flag that is set if it uses TLS.
+/// An accepted connection on its way to the core that will serve it.
 pub(crate) struct ClientSocket {
     pub(crate) socket: OwnedFd,
     pub(crate) is_secure: bool,
@@ -78,11 +78,8 @@ impl Server {
     }
 
     /// Starts serving a client that has already been counted.
-    pub(crate) fn adopt(
-        &mut self,
-        state: &ServerState,
-        ClientSocket { socket, is_secure, address }: ClientSocket,
-    ) {
+    pub(crate) fn adopt(&mut self, state: &ServerState, accepted: ClientSocket) {
+        let ClientSocket { socket, is_secure, address } = accepted;
         let local_address = match &address {
             ClientAddress::Unix(_) => Some(address.clone()),
             ClientAddress::Tcp(_) => {
@@ -123,16 +120,11 @@ impl Server {
         if id.slot() >= self.sessions.len() {
             self.sessions.resize_with(id.slot() + 1, || None);
         }
-        assert!(self.sessions[id.slot()].is_none());
+        assert!(self.sessions[id.slot()].is_none(), "a ring slot is reused only after it closed");
         let tls_listener = state.shared.tls_listener.as_ref().filter(|_| is_secure);
         let seal = tls_listener.map(|tls_listener| tls_listener.seal(state.now));
         self.put(Box::new(Session::new(client, id, seal, state.now)));
         self.session_count += 1;
-    }
-
-    /// Resumes accepting clients after an accept has failed.
-    pub(crate) fn accept_again(&mut self) {
-        self.ring.accept_again();
     }
 }
 

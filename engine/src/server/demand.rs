@@ -12,7 +12,7 @@ const WINDOW: Duration = Duration::from_millis(1);
 /// Waiting for fewer requests saves less than the timer costs.
 const COUNT_MIN: u32 = 4;
 
-/// The number of recently active clients and their request rate.
+/// Derives a batch size from the number of recently active clients and their throughput.
 pub(crate) struct Demand {
     window_start: Instant,
     /// One bit per active client. With more than 64 clients, bits are shared.
@@ -33,7 +33,7 @@ impl Demand {
         self.receive_count = self.receive_count.saturating_add(1);
     }
 
-    /// Returns the number of receives to wait for within `wait_max`, or `None` to wake on the first.
+    /// Returns how many receives to wait for within `wait_max`, or `None` to wake on the first.
     pub(crate) fn batch_count(&mut self, now: Instant, wait_max: Duration) -> Option<u32> {
         let elapsed = now.saturating_duration_since(self.window_start);
         if elapsed >= WINDOW {
@@ -67,11 +67,8 @@ mod tests {
             let mut demand = Demand::new(start);
             (0..receive_count).for_each(|number| demand.record(number % client_count));
             let now = start + WINDOW * millis;
-            assert_eq!(
-                demand.batch_count(now, WAIT_MAX),
-                expected,
-                "{client_count}, {receive_count}"
-            );
+            let actual = demand.batch_count(now, WAIT_MAX);
+            assert_eq!(actual, expected, "{client_count}, {receive_count}");
             assert_eq!(demand.batch_count(now + WINDOW, WAIT_MAX), None, "after a quiet window");
         }
     }

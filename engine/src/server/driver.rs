@@ -60,22 +60,20 @@ impl Driver for ServerCore {
         let cluster = match cluster.transpose() {
             Ok(cluster) => cluster.map(Box::new),
             Err(error) => {
+                // Before the stores in `base`: see the field order of `ServerCore`.
                 drop(ring);
                 return Err(error);
             }
         };
         let unread = Unread::default();
+        let directory = Arc::clone(&node.pubsub.directory);
         let state = ServerState {
             shared: shared.expect("the server plugin has opened the node"),
             client_memory: ClientMemory::default(),
             unread: unread.clone(),
             cluster,
             paused: None,
-            feed: Feed::new(
-                base.id,
-                Arc::clone(&node.pubsub.directory),
-                base.core.effort().clone(),
-            ),
+            feed: Feed::new(base.id, directory, base.core.effort().clone()),
             scripts: ScriptCache::default(),
             slow_at: None,
             batch: ParsedRequests::new(),
@@ -242,7 +240,7 @@ impl ServerCore {
         if state.id == 0 {
             state.shared.users.refusals.tick(state.now);
         }
-        server.accept_again();
+        server.ring.accept_again();
         server.check_timeouts(state);
         if state.paused.is_some_and(|it| it.until <= state.now) {
             self.end_pause();
@@ -251,27 +249,25 @@ impl ServerCore {
 
     /// Posts messages and invalidations to the cores of their subscribers.
     fn route_to_cores(&mut self) {
-        let (CoreState { id, node, routing, .. }, mut local_delivery) =
-            (&mut self.state.base, None);
+        let CoreState { id, node, routing, .. } = &mut self.state.base;
+        let mut local_delivery = None;
         routing.router.post(|core, delivery| {
             if core == *id {
                 return local_delivery.replace(delivery);
             }
             post_or_return(&node.ports[core], delivery).filter(|_| !node.ports[core].is_stopped())
         });
-        local_delivery
-            .into_iter()
-            .for_each(|delivery| self.server.on_delivery(&mut self.state, delivery));
+        if let Some(delivery) = local_delivery {
+            self.server.on_delivery(&mut self.state, delivery);
+        }
     }
 
     pub(crate) fn reset_stats(&mut self) {
         self.state.counters = Counters::default();
         self.state.base.recorder.reset(self.state.base.now);
-        self.state
-            .core
-            .replication
-            .iter_mut()
-            .for_each(|replication| replication.lookups = Lookups::default());
+        if let Some(replication) = &mut self.state.core.replication {
+            replication.lookups = Lookups::default();
+        }
         for shard in self.state.core.shards.iter_mut() {
             shard.reset_stats();
         }

@@ -6,7 +6,6 @@ use crate::runtime::sockets::tls::identify;
 use crate::server::users::Users;
 
 impl Config {
-    /// Loads the initial users of an engine.
     pub(crate) fn users(&self) -> Result<Users, OpenError> {
         let users = Users::new(&self.password, self.acl_file.as_deref());
         users.map_err(|problem| OpenError::Option { option: "acl_file", problem })

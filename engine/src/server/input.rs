@@ -17,6 +17,7 @@ const SIZE_CLASS_BYTES_MAX: usize = 512 << 10;
 pub(super) fn append(input: &mut Vec<u8>, bytes: &[u8], announced_len: usize) {
     let len = input.len() + bytes.len();
     if len > input.capacity() && announced_len.max(len) > SLACK_BYTES {
+        // The next power of four.
         let mut reserved = 1 << len.next_power_of_two().ilog2().next_multiple_of(2);
         if reserved > SIZE_CLASS_BYTES_MAX {
             reserved = announced_len.max(len) + SLACK_BYTES;

@@ -155,7 +155,6 @@ pub(crate) struct CpuSeconds {
     pub(crate) system: f64,
 }
 
-/// Returns the CPU time that the process has used.
 pub(crate) fn cpu_seconds() -> CpuSeconds {
     let ticks = |index: usize, stat: &str| {
         let (_, fields) = stat.rsplit_once(')')?;
@@ -165,5 +164,6 @@ pub(crate) fn cpu_seconds() -> CpuSeconds {
     let per_second =
         f64::from(u32::try_from(rustix::param::clock_ticks_per_second()).unwrap_or(100));
     let seconds = |index| ticks(index, &stat).unwrap_or(0.0) / per_second;
+    // `utime` and `stime` are fields 14 and 15 in proc(5), and the command name is field 2.
     CpuSeconds { user: seconds(11), system: seconds(12) }
 }

@@ -75,6 +75,7 @@ const POOL_BYTES: usize = 64 << 10;
 pub(crate) struct Server {
     pub(crate) ring: DataRing,
     pub(crate) demand: Demand,
+    /// Indexed by ring slot. A session is taken out while it is served, and then put back.
     sessions: Vec<Option<Box<Session>>>,
     session_count: usize,
     /// Connections to flush or close at the end of the iteration.
@@ -87,16 +88,17 @@ pub(crate) struct Server {
     accepted: VecDeque<(OwnedFd, usize)>,
     /// Connections with pending TLS handshake data, handled one per iteration.
     handshakes: VecDeque<ConnectionId>,
+    /// Buffered input of all clients.
     input_bytes: usize,
     /// Clients that have yet to authenticate, and their share of `input_bytes`.
     unauthenticated: UnidentifiedPeers<ConnectionId, Instant>,
     pre_auth_bytes: usize,
     /// Bytes of unread replies of all clients.
     unread: Unread,
-    /// Set if a connection is paused by too many waiting requests, or by unread replies.
+    /// Set if a connection is stalled by too many waiting requests or by unread replies.
     was_full: bool,
+    /// Set if a connection is stalled by unread replies.
     is_crowded: bool,
-    /// The start of the current iteration.
     iteration_at: Instant,
     pool: Vec<Vec<u8>>,
     is_stopping: bool,
@@ -287,8 +289,7 @@ impl Server {
         let is_served = pause == Pause::Input;
         if is_served && session.input_ended {
             // Drop an incomplete request whose end will never arrive.
-            self.input_bytes -= session.input.len();
-            session.input = Vec::new();
+            self.input_bytes -= std::mem::take(&mut session.input).len();
         }
         // During the TLS handshake, received data is handled later.
         if session.is_paused == is_served && !session.is_handshaking() {
@@ -310,11 +311,14 @@ impl Server {
                 }
             }
         }
-        if !session.is_queued {
-            session.is_queued = true;
-            self.queue.push(id);
-        }
+        self.queue_flush(&mut session);
         self.put(session);
+    }
+
+    fn queue_flush(&mut self, session: &mut Session) {
+        if !std::mem::replace(&mut session.is_queued, true) {
+            self.queue.push(session.connection);
+        }
     }
 
     /// Sends all ready output and closes finished connections. Called once per iteration, last.
@@ -371,7 +375,7 @@ impl Server {
         }
         state.counters.output_bytes += output.len() as u64;
         session.output_moved_at = state.now;
-        let output = session.seal(output);
+        let output = session.encrypt(output);
         if output.is_empty() {
             // The TLS handshake failed, so the client cannot be sent a reason.
             self.ring.close(id);
@@ -393,8 +397,7 @@ impl Server {
             Phase::Finishing => {
                 self.ring.finish_sending(id);
                 session.phase = Phase::Lingering(state.now + LINGER);
-                if session.is_paused {
-                    session.is_paused = false;
+                if std::mem::take(&mut session.is_paused) {
                     self.ring.resume(id);
                 }
             }
@@ -409,10 +412,7 @@ impl Server {
     pub(crate) fn release(&mut self, id: ConnectionId) {
         let Some(mut session) = self.take(id) else { return };
         session.held_for = None;
-        if !session.is_queued {
-            session.is_queued = true;
-            self.queue.push(id);
-        }
+        self.queue_flush(&mut session);
         self.put(session);
     }
 
@@ -436,10 +436,8 @@ impl Server {
             return self.serve(state, id);
         }
         let has_output = session.replies.has_output() || session.has_sealed_output();
-        let needs_flush = has_output || session.phase != Phase::Serving || session.input_ended;
-        if needs_flush && !session.is_queued {
-            session.is_queued = true;
-            self.queue.push(id);
+        if has_output || session.phase != Phase::Serving || session.input_ended {
+            self.queue_flush(&mut session);
         }
         self.put(session);
     }
@@ -450,13 +448,9 @@ impl Server {
         session.client.presence.mark_half_closed(self.iteration_at);
         // A session that is waiting for replies or has yielded may still have complete requests.
         if !session.is_paused {
-            self.input_bytes -= session.input.len();
-            session.input = Vec::new();
+            self.input_bytes -= std::mem::take(&mut session.input).len();
         }
-        if !session.is_queued {
-            session.is_queued = true;
-            self.queue.push(id);
-        }
+        self.queue_flush(&mut session);
         self.put(session);
     }
 
@@ -521,10 +515,8 @@ impl Server {
             state.counters.errors.count_reply(bytes);
         }
         let Some(mut session) = self.take(reply_slot.connection.into()) else { return };
-        if let Some((request_start, reply_bytes)) =
-            session.deliver(reply_slot.sequence, part, bytes)
-        {
-            state.complete(request_start, reply_bytes, &session.client);
+        if let Some((start, reply_bytes)) = session.deliver(reply_slot.sequence, part, bytes) {
+            state.complete(start, reply_bytes, &session.client);
         }
         self.put_bounded(state, session, bytes.len());
     }
@@ -595,8 +587,7 @@ impl Server {
         self.ring.stop_listening();
         for session in self.sessions.iter_mut().flatten() {
             session.finish();
-            if !session.is_queued {
-                session.is_queued = true;
+            if !std::mem::replace(&mut session.is_queued, true) {
                 self.queue.push(session.connection);
             }
         }
@@ -629,12 +620,7 @@ impl Server {
     }
 
     fn take(&mut self, id: ConnectionId) -> Option<Box<Session>> {
-        let slot = self.sessions.get_mut(id.slot())?;
-        if slot.as_ref().is_some_and(|session| session.connection == id) {
-            slot.take()
-        } else {
-            None
-        }
+        self.sessions.get_mut(id.slot())?.take_if(|session| session.connection == id)
     }
 }
 

@@ -26,7 +26,8 @@ impl Builder {
     /// Joins the cluster through one of these seed nodes.
     #[must_use]
     pub fn join(mut self, nodes: impl IntoIterator<Item = SocketAddr>) -> Self {
-        let endpoint = |it: SocketAddr| Endpoint { host: it.ip().to_string(), port: it.port() };
+        let endpoint =
+            |seed: SocketAddr| Endpoint { host: seed.ip().to_string(), port: seed.port() };
         self.config.cluster.join = nodes.into_iter().map(endpoint).collect();
         self
     }
@@ -103,8 +104,8 @@ impl Engine {
         self.threads.node.cluster_node().is_some_and(ClusterNode::has_conflict)
     }
 
-    /// Returns true if a client has sent `SHUTDOWN`. The owner of the engine decides how to
-    /// respond.
+    /// Returns true if a client has sent `SHUTDOWN`, or the node has left its cluster or cannot
+    /// stay in it. The engine keeps running until its owner stops it.
     #[must_use]
     pub fn shutdown_requested(&self) -> bool {
         self.threads.node.shutdown_requested.load(Ordering::Acquire)

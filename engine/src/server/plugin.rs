@@ -136,8 +136,9 @@ async fn reconfigure(
     if position_of("password").is_some() {
         if node.cluster_node().is_some_and(|it| it.shares_password(&settings.cluster)) {
             tracing::warn!(
-                "cluster nodes authenticate each other with the old password until all have restarted: set \
-                     cluster-secret to the new and the old one on all nodes before you restart any"
+                "cluster nodes authenticate each other with the old password until all have \
+                 restarted: set cluster-secret to the new and the old one on all nodes before you \
+                 restart any"
             );
         }
         node.server().users.set_password(&settings.password);

@@ -17,9 +17,8 @@ use gridkv_net::ring::ConnectionId;
 
 use super::Server;
 use super::secure::HANDSHAKE_TIMEOUT;
-use super::session::{Phase, Session};
+use super::session::{Client, Phase, Session};
 use super::shared::CoreLoad;
-use crate::config::ClientAddress;
 use crate::runtime::sockets::pre_auth::{Origin, Rules, UnidentifiedPeers};
 use crate::server::state::ServerState;
 
@@ -29,14 +28,12 @@ const PRE_AUTH_BYTES_MAX: usize = 4 << 20;
 /// Creates the empty set of unauthenticated clients for one core.
 pub(super) fn empty_set() -> UnidentifiedPeers<ConnectionId, Instant> {
     // The count limits are derived from `max_clients` each time a client connects.
-    let (count_max, auth_timeout) = (usize::MAX, HANDSHAKE_TIMEOUT);
-    let rules = Rules {
-        count_max,
-        count_per_address: count_max,
-        first_bytes_timeout: auth_timeout,
-        auth_timeout,
-    };
-    UnidentifiedPeers::new(rules)
+    UnidentifiedPeers::new(Rules {
+        count_max: usize::MAX,
+        count_per_address: usize::MAX,
+        first_bytes_timeout: HANDSHAKE_TIMEOUT,
+        auth_timeout: HANDSHAKE_TIMEOUT,
+    })
 }
 
 impl Server {
@@ -55,10 +52,7 @@ impl Server {
             self.unauthenticated.remove(id);
             return;
         }
-        let address = match &session.client.address {
-            ClientAddress::Tcp(address) => Some(address.ip()),
-            ClientAddress::Unix(_) => None,
-        };
+        let address = session.client.address.tcp().map(|address| address.ip());
         let origin = Origin { address, is_known: false };
         for evicted in self.unauthenticated.admit(self.iteration_at, id, origin) {
             self.ring.close(evicted);
@@ -93,23 +87,18 @@ impl Server {
     /// Disconnects the clients with the largest incomplete requests while the total exceeds its
     /// limit.
     pub(super) fn enforce_input_limit(&mut self, state: &ServerState) {
-        let limit = state.settings.input_limit;
         if self.pre_auth_bytes > PRE_AUTH_BYTES_MAX {
             let message = "ERR too many bytes are buffered for unauthenticated clients";
-            let count = self.disconnect_largest(
-                self.pre_auth_bytes,
-                PRE_AUTH_BYTES_MAX,
-                message,
-                |session| !session.client.is_authenticated,
-            );
+            let (bytes, limit) = (self.pre_auth_bytes, PRE_AUTH_BYTES_MAX);
+            let count = self.disconnect_largest(bytes, limit, message, |it| !it.is_authenticated);
             self.unauthenticated.count_evictions(count);
         }
+        let limit = state.settings.input_limit;
         let bytes = self.input_bytes - self.pre_auth_bytes;
         if bytes > limit {
-            let message = "ERR too many bytes of incomplete requests are buffered for all clients (input_limit)";
-            let count = self.disconnect_largest(bytes, limit, message, |session| {
-                session.client.is_authenticated
-            });
+            let message = "ERR too many bytes of incomplete requests are buffered for all clients \
+                           (input_limit)";
+            let count = self.disconnect_largest(bytes, limit, message, |it| it.is_authenticated);
             tracing::warn!(count, "input_limit reached by incomplete requests: disconnecting");
         }
     }
@@ -121,11 +110,13 @@ impl Server {
         mut bytes: usize,
         limit: usize,
         message: &str,
-        is_selected: impl Fn(&Session) -> bool,
+        is_selected: impl Fn(&Client) -> bool,
     ) -> usize {
-        let is_candidate =
-            |it: &&Session| it.phase == Phase::Serving && !it.input.is_empty() && is_selected(it);
-        let sessions = self.sessions().filter(is_candidate);
+        let sessions = self.sessions().filter(|session| {
+            session.phase == Phase::Serving
+                && !session.input.is_empty()
+                && is_selected(&session.client)
+        });
         let mut largest: Vec<_> = sessions.map(|it| (it.input.len(), it.connection)).collect();
         largest.sort_unstable();
         let mut count = 0;
@@ -138,10 +129,7 @@ impl Server {
             self.input_bytes -= len;
             session.input = Vec::new();
             session.fail_connection(&Failure::text(message));
-            if !session.is_queued {
-                session.is_queued = true;
-                self.queue.push(id);
-            }
+            self.queue_flush(&mut session);
             self.put(session);
         }
         count

@@ -19,10 +19,7 @@ impl Changed {
     }
 
     /// Writes the changed options to `file`, preserving its comments, order and other options.
-    ///
-    /// # Errors
-    ///
-    /// Returns a one-line message. The file is unchanged.
+    /// The file is replaced atomically, so it is unchanged after an error.
     pub(crate) fn write(&self, file: &Path) -> Result<(), String> {
         let changed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let error_text = |error: &dyn std::fmt::Display| format!("{}: {error}", file.display());
@@ -31,17 +28,17 @@ impl Changed {
         for (name, value) in &*changed {
             let item = document.entry(name).or_insert(toml_edit::value(""));
             let old = item.as_value().ok_or_else(|| error_text(&format!("{name} is a table")))?;
-            let (decor, mut new) = (old.decor().clone(), Value::from(value));
-            *new.decor_mut() = decor;
+            let mut new = Value::from(value);
+            *new.decor_mut() = old.decor().clone();
             *item = toml_edit::Item::Value(new);
         }
-        let new = file.with_extension("new");
+        let temporary = file.with_extension("new");
         let write = || {
             // Copy first to inherit the old file's permissions, because it may contain a password.
-            std::fs::copy(file, &new)?;
-            std::fs::write(&new, document.to_string())?;
-            File::open(&new)?.sync_all()?;
-            std::fs::rename(&new, file)
+            std::fs::copy(file, &temporary)?;
+            std::fs::write(&temporary, document.to_string())?;
+            File::open(&temporary)?.sync_all()?;
+            std::fs::rename(&temporary, file)
         };
         write().map_err(|error| error_text(&error))
     }
@@ -54,20 +51,20 @@ mod tests {
 
     #[test]
     fn rewrite_changes_only_the_changed_options() {
-        let temp_dir = tempfile::tempdir().expect("a directory");
+        let temp_dir = tempfile::tempdir().unwrap();
         let file = temp_dir.path().join("gridkv.toml");
         let original = "# mine\nmax_clients = 10 # enough\n\nlisten = \"127.0.0.1:7000\"\n";
-        std::fs::write(&file, original).expect("it is written");
+        std::fs::write(&file, original).unwrap();
         let changed = Changed::default();
-        changed.write(&file).expect("there is nothing to write");
-        assert_eq!(std::fs::read_to_string(&file).expect("it is there"), original);
+        changed.write(&file).unwrap();
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), original);
         changed.note(&[("max_clients", "20".to_owned()), ("slowlog_len", "1".to_owned())]);
         changed.note(&[("slowlog_len", "7".to_owned())]);
-        changed.write(&file).expect("it is written");
-        let after = std::fs::read_to_string(&file).expect("it is there");
+        changed.write(&file).unwrap();
+        let after = std::fs::read_to_string(&file).unwrap();
         assert!(after.starts_with("# mine\n") && after.contains("# enough"), "{after}");
         let mut config = Config::default();
-        config.set_from_toml(&after, "file").expect("it can be read");
+        config.set_from_toml(&after, "file").unwrap();
         assert_eq!((config.max_clients, config.slowlog_len), (20, 7));
         assert_eq!(config.text("listen").as_deref(), Some("127.0.0.1:7000"));
     }

@@ -8,8 +8,6 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant, SystemTime};
 
-use gridkv_net::ring::ConnectionId;
-
 use super::Server;
 use super::session::{Phase, Session};
 use crate::config::TlsConfig;
@@ -17,20 +15,15 @@ use crate::error::OpenError;
 use crate::runtime::sockets::tls::{Identity, Secure, identify, names};
 use crate::server::state::ServerState;
 
-/// Timeout of the TLS handshake.
+/// Time allowed for the TLS handshake, and for authenticating.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The listener for TLS clients.
 #[derive(Debug)]
 pub(crate) struct TlsListener {
     identity: Identity,
     /// The listening address, with its assigned port.
     pub(crate) address: SocketAddr,
 }
-
-/// The TLS state of one client.
-#[derive(Debug)]
-pub(super) struct Seal(Secure);
 
 impl TlsListener {
     /// Returns the expiry of the node's certificate as a Unix time in seconds.
@@ -41,10 +34,6 @@ impl TlsListener {
 
     /// Loads the node's certificate and starts listening. Returns `None` if no address is
     /// configured.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`OpenError`] if the files are invalid or the address cannot be used.
     pub(crate) fn open(config: &TlsConfig) -> Result<Option<(Self, OwnedFd)>, OpenError> {
         let Some(address) = config.address else { return Ok(None) };
         let option = "tls_listen";
@@ -56,10 +45,9 @@ impl TlsListener {
         Ok(Some((Self { identity, address }, listener.into())))
     }
 
-    #[cfg_attr(not(feature = "tls"), expect(unreachable_code, reason = "there is no TLS listener"))]
     /// Creates the TLS state for a new client.
-    pub(super) fn seal(&self, now: Instant) -> Box<Seal> {
-        Box::new(Seal(self.identity.accept(now)))
+    pub(super) fn seal(&self, now: Instant) -> Box<Secure> {
+        Box::new(self.identity.accept(now))
     }
 }
 
@@ -88,7 +76,7 @@ impl Server {
         if !session.is_handshaking() || session.input.is_empty() {
             return;
         }
-        let id: ConnectionId = session.connection;
+        let id = session.connection;
         if !std::mem::replace(&mut session.is_paused, true) {
             self.ring.pause(id);
         }
@@ -102,7 +90,7 @@ impl Session {
     /// Authenticates a client as the user named in its certificate.
     fn authenticate_by_certificate(&mut self, state: &ServerState) {
         let name_field = state.settings.tls.user;
-        let names = self.seal.as_ref().map_or_else(Vec::new, |seal| names(&seal.0, name_field));
+        let names = self.seal.as_deref().map_or_else(Vec::new, |tls| names(tls, name_field));
         let user = |name: &String| state.shared.users.get(name).filter(|user| user.is_on);
         if let Some(user) = names.iter().find_map(user) {
             self.client.certified = Some(user.name.clone());
@@ -113,10 +101,10 @@ impl Session {
 
     /// Decrypts received bytes, if the client uses TLS.
     pub(super) fn unseal<'b>(&mut self, bytes: &'b [u8]) -> Cow<'b, [u8]> {
-        let Some(seal) = &mut self.seal else { return Cow::Borrowed(bytes) };
+        let Some(tls) = &mut self.seal else { return Cow::Borrowed(bytes) };
         let mut plaintext = Vec::with_capacity(bytes.len());
         if self.phase == Phase::Serving
-            && let Err(error) = seal.0.open(bytes, &mut plaintext)
+            && let Err(error) = tls.open(bytes, &mut plaintext)
         {
             tracing::debug!(client = %self.client.address, %error, "TLS failed");
             self.phase = Phase::Finishing;
@@ -124,27 +112,26 @@ impl Session {
         Cow::Owned(plaintext)
     }
 
-    /// Returns true while the TLS handshake is in progress.
     pub(super) fn is_handshaking(&self) -> bool {
-        self.seal.as_ref().is_some_and(|seal| seal.0.is_handshaking())
+        self.seal.as_ref().is_some_and(|tls| tls.is_handshaking())
     }
 
     /// Returns true if the client has sent a TLS close notification.
     pub(super) fn has_hung_up(&self) -> bool {
-        self.seal.as_ref().is_some_and(|seal| seal.0.has_ended())
+        self.seal.as_ref().is_some_and(|tls| tls.has_ended())
     }
 
     /// Encrypts replies, if the client uses TLS.
-    pub(super) fn seal(&mut self, replies: Vec<u8>) -> Vec<u8> {
+    pub(super) fn encrypt(&mut self, replies: Vec<u8>) -> Vec<u8> {
         match &mut self.seal {
             None => replies,
-            Some(seal) => seal.0.seal(&replies),
+            Some(tls) => tls.seal(&replies),
         }
     }
 
     /// Returns true if TLS has protocol data of its own to send.
     pub(super) fn has_sealed_output(&self) -> bool {
-        self.seal.as_ref().is_some_and(|seal| seal.0.has_output())
+        self.seal.as_ref().is_some_and(|tls| tls.has_output())
     }
 
     /// Takes the TLS output that is not part of a reply: handshake messages and the final close
@@ -152,10 +139,10 @@ impl Session {
     pub(super) fn sealed_output(&mut self) -> Option<Vec<u8>> {
         let should_close = self.is_finished()
             && (self.phase != Phase::Serving || (self.input_ended && self.input.is_empty()));
-        let seal = self.seal.as_mut()?;
+        let tls = self.seal.as_mut()?;
         if should_close {
-            seal.0.close();
+            tls.close();
         }
-        seal.0.has_output().then(|| seal.0.take_output())
+        tls.has_output().then(|| tls.take_output())
     }
 }

@@ -19,7 +19,6 @@ pub(crate) struct ServerNode {
     pub(crate) changed: Changed,
     /// The client listeners, in the same order as on each data ring.
     pub(crate) client_listeners: Vec<ClientListener>,
-    /// The listener for TLS clients.
     pub(crate) tls_listener: Option<TlsListener>,
     /// The address of the admin port, once it is open.
     pub(crate) admin_address: OnceLock<SocketAddr>,
@@ -54,7 +53,6 @@ pub(crate) struct CoreLoad {
 }
 
 impl CoreLoad {
-    /// Returns the number of clients that the core serves.
     pub(crate) fn client_count(&self) -> usize {
         self.client_count.load(Ordering::Relaxed)
     }
@@ -76,6 +74,7 @@ impl CoreLoad {
     }
 
     pub(crate) fn set_pre_auth_count(&self, count: usize) {
+        // Called in every iteration, so avoid invalidating the other cores' cached line.
         if self.pre_auth_count() != count {
             self.pre_auth_count.store(count, Ordering::Relaxed);
         }

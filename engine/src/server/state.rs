@@ -10,6 +10,7 @@ use gridkv_core::acl::User;
 use gridkv_core::pubsub::published;
 use gridkv_core::pubsub::router::Publisher;
 use gridkv_core::scripts::cache::ScriptCache;
+use gridkv_core::views::SAMPLED_ONE_IN;
 
 use super::feed::Feed;
 use super::session::{Client, ParsedRequests};
@@ -20,7 +21,6 @@ use crate::runtime::state::CoreState;
 use crate::telemetry::requests::RequestStart;
 use crate::telemetry::requests::redaction::redacted_arguments;
 use crate::telemetry::requests::slowlog::LogKind;
-use gridkv_core::views::SAMPLED_ONE_IN;
 
 /// The sizes of a request and its reply.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +33,6 @@ pub(crate) struct Sizes {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Paused {
     pub(crate) until: Instant,
-    /// True if read-only requests are also paused.
     pub(crate) all: bool,
 }
 
@@ -53,7 +52,6 @@ pub(crate) struct ServerState {
     pub(crate) unread: Unread,
     /// The core's connections to other nodes.
     pub(crate) cluster: Option<Box<Cluster>>,
-    /// Set while clients are paused.
     pub(crate) paused: Option<Paused>,
     /// Clients with subscriptions or client-side caching.
     pub(crate) feed: Feed,
@@ -114,38 +112,22 @@ impl ServerState {
     /// Logs a request if it exceeded the slow log threshold.
     pub(crate) fn log_if_slow(&mut self, elapsed: Duration, arguments: &[&[u8]], client: &Client) {
         if self.settings.slowlog_threshold.is_some_and(|threshold| elapsed > threshold) {
-            self.add_to_slowlog(
-                LogKind::Slow,
-                micros(elapsed),
-                &redacted_arguments(arguments),
-                client,
-            );
+            let args = redacted_arguments(arguments);
+            self.add_to_slowlog(LogKind::Slow, micros(elapsed), &args, client);
         }
     }
 
     /// Logs a request if it or its reply is large.
     #[inline]
-    pub(crate) fn log_if_large(
-        &mut self,
-        Sizes { request_bytes, reply_bytes }: Sizes,
-        arguments: &[&[u8]],
-        client: &Client,
-    ) {
+    pub(crate) fn log_if_large(&mut self, sizes: Sizes, arguments: &[&[u8]], client: &Client) {
+        let Sizes { request_bytes, reply_bytes } = sizes;
         if self.settings.large_request.is_some_and(|limit| request_bytes > limit) {
-            self.add_to_slowlog(
-                LogKind::LargeRequest,
-                request_bytes as u64,
-                &redacted_arguments(arguments),
-                client,
-            );
+            let args = redacted_arguments(arguments);
+            self.add_to_slowlog(LogKind::LargeRequest, request_bytes as u64, &args, client);
         }
         if self.settings.large_reply.is_some_and(|limit| reply_bytes > limit) {
-            self.add_to_slowlog(
-                LogKind::LargeReply,
-                reply_bytes as u64,
-                &redacted_arguments(arguments),
-                client,
-            );
+            let args = redacted_arguments(arguments);
+            self.add_to_slowlog(LogKind::LargeReply, reply_bytes as u64, &args, client);
         }
     }
 
@@ -157,19 +139,14 @@ impl ServerState {
     }
 
     /// Logs a request if it waited too long and is the first such request in this iteration.
-    pub(crate) fn log_if_delayed(
-        &mut self,
-        elapsed: Duration,
-        arguments: &[&[u8]],
-        client: &Client,
-    ) {
+    pub(crate) fn log_if_delayed(&mut self, elapsed: Duration, args: &[&[u8]], client: &Client) {
         if self.has_waited_long(elapsed) {
             self.slow_at = Some(self.now);
-            self.log_if_slow(elapsed, arguments, client);
+            self.log_if_slow(elapsed, args, client);
         }
     }
 
-    /// Called when a deferred reply is complete.
+    /// Updates the statistics and the slow log when a deferred reply is complete.
     pub(crate) fn complete(&mut self, start: RequestStart, reply_bytes: usize, client: &Client) {
         let Some(command) = start.command else { return };
         if self.recorder.requests.hot_keys.is_large(reply_bytes)

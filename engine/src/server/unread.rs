@@ -12,7 +12,7 @@ use crate::server::state::ServerState;
 const BLOCKING_READER_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Server {
-    /// Disconnects clients that have been inactive since `since`, while the total size of unread
+    /// Disconnects clients that have been inactive since `cutoff`, while the total size of unread
     /// replies exceeds `limit`.
     ///
     /// Among the clients with at least the average backlog, the longest inactive one is
@@ -96,16 +96,12 @@ impl Server {
             let is_idle = !idle_timeout.is_zero()
                 && inactive_for > idle_timeout
                 && !session.client.is_subscribed();
-            let is_stuck = !unread.is_zero() && inactive_for > unread;
-            let is_lingering = matches!(session.phase, Phase::Lingering(until) if until <= now);
+            let is_stuck = !unread.is_zero() && inactive_for > unread && self.ring.is_sending(id);
+            let is_lingering = matches!(session.phase, Phase::Lingering(end) if end <= now);
             let is_handshake_overdue = session.is_handshaking()
                 && now.saturating_duration_since(session.client.connected_at)
                     > secure::HANDSHAKE_TIMEOUT;
-            if is_idle
-                || is_handshake_overdue
-                || is_lingering
-                || (is_stuck && self.ring.is_sending(id))
-            {
+            if is_idle || is_handshake_overdue || is_lingering || is_stuck {
                 expired.push(id);
             }
         }

@@ -9,8 +9,8 @@
 //!
 //! # Invariants
 //!
-//! - A buffer is owned either by the kernel or by the reader of one [`Lent`] range, never by both.
-//!   A range carries the ID of its ring, and no other ring reads or recycles it.
+//! - A buffer is owned either by the kernel or by one [`Lent`], never by both. That
+//!   handle carries the ID of its ring, and no other ring reads or recycles it.
 //! - The buffers and entries outlive the io_uring with which they are registered, because
 //!   [`DataRing`] drops its io_uring first.
 //!
@@ -38,16 +38,11 @@ struct Pages {
 
 impl Pages {
     fn map(bytes: usize) -> io::Result<Self> {
+        let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: an anonymous private mapping at an address chosen by the kernel does not overlap
         // any existing memory.
-        let base = unsafe {
-            mmap_anonymous(
-                std::ptr::null_mut(),
-                bytes,
-                ProtFlags::READ | ProtFlags::WRITE,
-                MapFlags::PRIVATE,
-            )?
-        };
+        let base =
+            unsafe { mmap_anonymous(std::ptr::null_mut(), bytes, access, MapFlags::PRIVATE)? };
         let base = NonNull::new(base.cast()).expect("a mapping is never at address zero");
         Ok(Self { base, bytes })
     }
@@ -61,7 +56,7 @@ impl Drop for Pages {
     }
 }
 
-/// A buffer that the kernel filled.
+/// Ownership of a buffer that the kernel filled, until it is recycled.
 #[derive(Debug)]
 pub(super) struct Lent {
     owner: u64,
@@ -96,8 +91,8 @@ impl Buffers {
         let memory = Pages::map(usize::from(count) * buffer_bytes as usize)?;
         let address = entries.base.as_ptr().addr() as u64;
         if let Some(submitter) = submitter {
-            // SAFETY: the entries are page-aligned, `count` of them are mapped, and they stay mapped
-            // until the ring is gone (see the invariants).
+            // SAFETY: the entries are page-aligned, `count` of them are mapped, and they stay
+            // mapped until the ring is gone (see the invariants).
             unsafe { submitter.register_buf_ring_with_flags(address, count, GROUP, 0)? };
         }
         let owner = NEXT_OWNER.fetch_add(1, Ordering::Relaxed);
@@ -134,10 +129,6 @@ impl Buffers {
     }
 
     /// Takes ownership of buffer `id`, which the kernel has filled with `len` bytes.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the buffer does not exist.
     pub(super) fn take(&mut self, id: u16, len: u32) -> Lent {
         assert!(id < self.count);
         assert!(len <= self.buffer_bytes);
@@ -152,15 +143,10 @@ impl Buffers {
         (self.count - self.lent_count) as usize
     }
 
-    /// Returns the received bytes.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `lent` belongs to another ring.
     pub(super) fn bytes(&self, lent: &Lent) -> &[u8] {
         assert_eq!(lent.owner, self.owner, "a buffer is read from the ring that lent it");
         // SAFETY: the kernel does not write to a buffer between its completion and `recycle`, which
-        // takes the `Lent`.
+        // consumes the handle.
         unsafe { self.filled(lent.id, lent.len) }
     }
 
@@ -177,10 +163,6 @@ impl Buffers {
     }
 
     /// Returns a buffer to the kernel.
-    ///
-    /// # Panics
-    ///
-    /// Panics if `lent` belongs to another ring.
     #[expect(clippy::needless_pass_by_value, reason = "the buffer must not be read after this")]
     pub(super) fn recycle(&mut self, lent: Lent) {
         assert_eq!(lent.owner, self.owner, "a buffer goes back to the ring that lent it");

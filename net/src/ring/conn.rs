@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! - A slot is freed only when its connection has no outstanding completions (`operations == 0`),
+//! - A slot is freed only when its connection has no outstanding completions (`in_flight == 0`),
 //!   so completions of a closed connection never reach its successor. The generation in
 //!   [`ConnectionId`] gives the same protection against stale ids held by other code.
 //! - A connection has at most one send in flight, because completions are not ordered like
@@ -52,7 +52,6 @@ pub(super) enum Receiving {
     Ended,
 }
 
-/// Bytes that are being sent.
 pub(super) struct Sending {
     pub(super) bytes: Vec<u8>,
     pub(super) sent: usize,
@@ -67,7 +66,7 @@ pub(super) struct Connection {
     pub(super) sending: Option<Sending>,
     /// The number of submissions whose final completion is outstanding.
     pub(super) operations: u32,
-    /// True if the owner has closed the connection. It is freed when `operations` reaches zero.
+    /// True if the owner has closed the connection. It is freed when `in_flight` reaches zero.
     pub(super) closing: bool,
 }
 
@@ -76,7 +75,6 @@ enum ConnectionSlot {
     Used(Connection),
 }
 
-/// The slots.
 #[derive(Default)]
 pub(super) struct Connections {
     slots: Vec<ConnectionSlot>,
@@ -84,10 +82,9 @@ pub(super) struct Connections {
 }
 
 /// Generations wrap after this many uses of a slot: 24 bits, to fit into a completion's user data.
-const GENERATION_MASK: u32 = (1 << 24) - 1;
+pub(super) const GENERATION_MASK: u32 = (1 << 24) - 1;
 
 impl Connections {
-    /// Assigns a slot to a socket.
     pub(super) fn insert(&mut self, socket: OwnedFd) -> ConnectionId {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(ConnectionSlot::Free { generation: 0 });
@@ -136,14 +133,11 @@ impl Connections {
 
     /// Returns the ids of all open connections.
     pub(super) fn ids(&self) -> Vec<ConnectionId> {
-        let id = |(slot, entry): (usize, &ConnectionSlot)| match entry {
+        let id = |(slot, entry): (u32, &ConnectionSlot)| match entry {
             ConnectionSlot::Free { .. } => None,
-            ConnectionSlot::Used(connection) => Some(ConnectionId {
-                slot: u32::try_from(slot).expect("slots are numbered with u32"),
-                generation: connection.generation,
-            }),
+            ConnectionSlot::Used(used) => Some(ConnectionId { slot, generation: used.generation }),
         };
-        self.slots.iter().enumerate().filter_map(id).collect()
+        (0..).zip(&self.slots).filter_map(id).collect()
     }
 }
 
@@ -155,7 +149,6 @@ mod tests {
         std::os::unix::net::UnixStream::pair().unwrap().0.into()
     }
 
-    /// A reused slot does not match the id of its previous connection.
     #[test]
     fn reused_slot_rejects_its_old_id() {
         let mut connections = Connections::default();

@@ -26,11 +26,10 @@ impl Enter {
     /// Submits the queued entries and runs deferred work. Waits for completions if `wait` allows it
     /// and none is ready.
     pub(super) fn turn(&self, uring: &mut IoUring, wait: Wait) -> io::Result<()> {
-        let queued = uring.submission().len();
+        let to_submit = u32::try_from(uring.submission().len()).expect("the ring size fits u32");
         let idle = uring.completion().is_empty();
         let result = match wait {
             Wait::AtMost(limit) | Wait::Several { limit, .. } if idle => {
-                let to_submit = u32::try_from(queued).expect("a ring has at most 32,768 entries");
                 let time = Timespec::from(limit);
                 let (mut args, mut min_complete) = (SubmitArgs::new().timespec(&time), 1);
                 // The kernel treats a minimum wait of zero microseconds as unbounded.
@@ -39,7 +38,8 @@ impl Enter {
                     && within < limit
                     && uring.params().is_feature_min_timeout()
                 {
-                    (args, min_complete) = (args.min_wait_usec(micros), to_submit + count);
+                    args = args.min_wait_usec(micros);
+                    min_complete = to_submit + count;
                 }
                 let flags = self.wait_flags.bits();
                 // SAFETY: `args` and the timespec that it points to outlive the call, and the flags
@@ -48,9 +48,8 @@ impl Enter {
             }
             // With nothing queued, enter the kernel only if it has signalled deferred work or a
             // completion queue overflow.
-            _ if queued == 0 && !needs_enter(uring) => return Ok(()),
+            _ if to_submit == 0 && !needs_enter(uring) => return Ok(()),
             _ => {
-                let to_submit = u32::try_from(queued).expect("a ring has at most 32,768 entries");
                 let flags = EnterFlags::GETEVENTS.bits();
                 // SAFETY: no argument is passed.
                 unsafe { uring.submitter().enter::<libc::sigset_t>(to_submit, 0, flags, None) }
@@ -61,13 +60,6 @@ impl Enter {
             Err(error) if is_transient(&error) => Ok(()),
             Err(error) => Err(error),
         }
-    }
-
-    /// Submits the queued entries to free space in the submission queue.
-    pub(super) fn flush_submissions(&self, uring: &mut IoUring) {
-        // Any error that keeps the kernel from accepting entries is transient, and `push` retries
-        // until it clears.
-        let _ = self.turn(uring, Wait::No);
     }
 }
 

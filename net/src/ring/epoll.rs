@@ -23,9 +23,9 @@ use super::buffers::Buffers;
 use super::event::{Interest, Wait};
 use super::request::{Completion, Request};
 
-/// Maximum number of descriptors served per iteration. `REPEAT_COUNT_MAX` bounds the accepts or
-/// receives per descriptor.
+/// Maximum number of descriptors served per iteration.
 const EVENT_COUNT_MAX: usize = 128;
+/// Maximum number of accepts or receives per descriptor and iteration.
 const REPEAT_COUNT_MAX: usize = 16;
 
 /// The `epoll` backend of a data ring.
@@ -86,18 +86,14 @@ impl Epoll {
         }
         let previous = self.interest(fd);
         self.waiting.insert((fd, user_data), request);
-        assert!(
-            self.targets.insert(user_data, fd).is_none(),
-            "user data identifies a single request"
-        );
+        let replaced = self.targets.insert(user_data, fd);
+        assert!(replaced.is_none(), "user data identifies a single request");
         self.register(fd, previous)
     }
 
     fn interest(&self, fd: RawFd) -> EventFlags {
-        self.waiting
-            .range((fd, 0)..=(fd, u64::MAX))
-            .map(|(_, request)| interest(*request))
-            .collect()
+        let requests = self.waiting.range((fd, 0)..=(fd, u64::MAX));
+        requests.map(|(_, request)| interest(*request)).collect()
     }
 
     /// Updates the registration of `fd` from the previous flags to those its pending requests need.
@@ -120,23 +116,21 @@ impl Epoll {
             // This fails only if the descriptor was never registered.
             let _ = self.register(fd, previous);
         }
-        self.completions
-            .push_back(Completion::last(user_data, result.unwrap_or_else(|it| -it.raw_os_error())));
+        let result = result.unwrap_or_else(|errno| -errno.raw_os_error());
+        self.completions.push_back(Completion { user_data, result, buffer: None, has_more: false });
     }
 
     /// Waits for readiness as `wait` allows, and attempts the requests of the ready descriptors.
     pub(super) fn turn(&mut self, wait: Wait, buffers: &mut Buffers) -> io::Result<()> {
         let mut limit = Timespec::default();
-        if let (Wait::AtMost(time) | Wait::Several { limit: time, .. }, true) =
-            (wait, self.completions.is_empty())
+        if let Wait::AtMost(time) | Wait::Several { limit: time, .. } = wait
+            && self.completions.is_empty()
         {
             limit = Timespec::try_from(time.min(Duration::from_secs(3_600))).expect("an hour fits");
             // `epoll` rounds up to whole milliseconds, but a write-ahead log needs shorter waits.
             if time < Duration::from_millis(2) {
-                let _ = rustix::event::poll(
-                    &mut [PollFd::new(&self.descriptor, PollFlags::IN)],
-                    Some(&limit),
-                );
+                let mut fds = [PollFd::new(&self.descriptor, PollFlags::IN)];
+                let _ = rustix::event::poll(&mut fds, Some(&limit));
                 limit = Timespec::default();
             }
         }
@@ -164,13 +158,11 @@ impl Epoll {
         let mut report = |result, buffer| {
             self.completions.push_back(Completion { user_data, result, buffer, has_more: true });
         };
-        // `AGAIN` means that the request stays pending.
+        // `Some` is the final result, `None` means repeat, and `AGAIN` leaves the request pending.
         let mut try_once = || match request {
             Request::Accept(fd) => {
-                report(
-                    rustix::net::accept_with(borrow(fd), SocketFlags::CLOEXEC)?.into_raw_fd(),
-                    None,
-                );
+                let socket = rustix::net::accept_with(borrow(fd), SocketFlags::CLOEXEC)?;
+                report(socket.into_raw_fd(), None);
                 Ok(None)
             }
             Request::Receive(fd) => {
@@ -188,11 +180,8 @@ impl Epoll {
                 // SAFETY: the caller of `push` keeps the bytes valid until the request has
                 // completed.
                 let bytes = unsafe { std::slice::from_raw_parts(bytes, len as usize) };
-                Ok(Some(rustix::net::send(
-                    borrow(fd),
-                    bytes,
-                    SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
-                )? as i32))
+                let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+                Ok(Some(rustix::net::send(borrow(fd), bytes, flags)? as i32))
             }
             Request::ReadCount(fd, _) => {
                 report(rustix::io::read(borrow(fd), &mut [0; 8])? as i32, None);
@@ -200,11 +189,10 @@ impl Epoll {
             }
             Request::Poll(..) | Request::Cancel(_) | Request::Nop => Ok(Some(0)),
         };
-        let complete = (0..REPEAT_COUNT_MAX).find_map(|_| try_once().transpose());
-        complete
-            .filter(|complete| *complete != Err(Errno::AGAIN))
-            .map(|complete| self.complete(user_data, complete))
-            .is_some()
+        let result = (0..REPEAT_COUNT_MAX).find_map(|_| try_once().transpose());
+        let Some(result) = result.filter(|it| *it != Err(Errno::AGAIN)) else { return false };
+        self.complete(user_data, result);
+        true
     }
 }
 

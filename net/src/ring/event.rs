@@ -14,7 +14,7 @@ pub enum Wait {
     No,
     /// Wait at most this long.
     AtMost(Duration),
-    /// Wait at most `limit`. During the initial period `within`, wait for several events, in
+    /// Wait at most `timeout`. During the initial `window`, wait for several events, in
     /// addition to the completions of this iteration's submissions. Before Linux 6.12, and with
     /// `epoll`, this is equivalent to [`Wait::AtMost`].
     Several {

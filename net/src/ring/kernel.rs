@@ -52,6 +52,8 @@ impl Kernel {
         }
     }
 
+    /// Queues a raw entry, flushing the submission queue while it is full. Panics with `epoll`.
+    ///
     /// # Safety
     ///
     /// As [`Kernel::push`].
@@ -67,7 +69,8 @@ impl Kernel {
         while unsafe { uring.submission().push(entry) }.is_err() {
             // Unreaped completions can keep the kernel from accepting submissions.
             completions.extend(uring.completion().map(Completion::from));
-            enter.flush_submissions(uring);
+            // An error that keeps the kernel from accepting entries is transient, so retry.
+            let _ = enter.turn(uring, Wait::No);
         }
     }
 
@@ -102,7 +105,7 @@ impl Kernel {
         }
     }
 
-    /// Returns a descriptor that signals completions. See `DataRing::activity`.
+    /// Returns a descriptor that signals completions.
     pub(super) fn activity(&mut self) -> io::Result<OwnedFd> {
         match self {
             Self::Uring(uring, _) => {

@@ -1,7 +1,7 @@
 //! The data ring: one io_uring that owns the sockets of one core.
 //!
 //! ```text
-//!   turn(wait) ---- one io_uring_enter: submits the queued entries, runs the kernel's deferred
+//!   tick(wait) ---- one io_uring_enter: submits the queued entries, runs the kernel's deferred
 //!      |            work, and waits if requested
 //!      v
 //!   next_event() -> Accepted | Received | Sent | Closed | Completed | Ready  (until None)
@@ -62,7 +62,7 @@ use io_uring::squeue;
 
 use self::buffers::Buffers;
 pub use self::conn::ConnectionId;
-use self::conn::{Connections, Receiving};
+use self::conn::{Connections, GENERATION_MASK, Receiving};
 pub use self::doorbell::Doorbell;
 use self::enter::Enter;
 use self::epoll::Epoll;
@@ -93,6 +93,8 @@ enum Operation {
 const OPERATION_BITS: u32 = 8;
 /// Exclusive upper bound on the tokens of the owner's operations.
 const TOKEN_END: u64 = 1 << (u64::BITS - OPERATION_BITS);
+/// Maximum number of one-millisecond waits for pending operations when a ring is dropped.
+const DRAIN_TICK_COUNT_MAX: usize = 1_000;
 
 /// slot (32 bits) | generation (24 bits) | operation (8 bits)
 const fn user_data(operation: Operation, id: ConnectionId) -> u64 {
@@ -239,7 +241,8 @@ impl DataRing {
         connection.wants_input = false;
         if connection.receiving == Receiving::Armed {
             connection.receiving = Receiving::Cancelling;
-            self.cancel_receive(id);
+            connection.operations += 1;
+            self.push(Request::Cancel(user_data(Operation::Receive, id)), Operation::Cancel, id);
         }
     }
 
@@ -452,8 +455,10 @@ impl DataRing {
     fn take(&mut self, entry: &Completion) -> Option<Event> {
         let data = entry.user_data;
         #[expect(clippy::cast_possible_truncation, reason = "unpacks the bit fields")]
-        let id =
-            ConnectionId { slot: (data >> 32) as u32, generation: (data >> 8) as u32 & 0xff_ffff };
+        let id = ConnectionId {
+            slot: (data >> 32) as u32,
+            generation: (data >> OPERATION_BITS) as u32 & GENERATION_MASK,
+        };
         match data & 0xff {
             operation if operation == Operation::Accept as u64 => self.on_accept(id.slot(), entry),
             operation if operation == Operation::Receive as u64 => self.on_receive(id, entry),
@@ -511,11 +516,9 @@ impl DataRing {
         let closing = connection.closing;
         if !has_more {
             connection.operations -= 1;
-            connection.receiving = match result {
-                _ if result == -libc::ENOBUFS => Receiving::Starved,
-                _ if result == -libc::ECANCELED || result > 0 => Receiving::Paused,
-                _ if result == -libc::EINTR || result == -libc::EAGAIN => Receiving::Starved,
-                _ if result == -libc::ENOMEM => Receiving::Starved,
+            connection.receiving = match -result {
+                libc::ENOBUFS | libc::EINTR | libc::EAGAIN | libc::ENOMEM => Receiving::Starved,
+                errno if errno == libc::ECANCELED || result > 0 => Receiving::Paused,
                 _ => Receiving::Ended,
             };
             match connection.receiving {
@@ -560,13 +563,6 @@ impl DataRing {
         self.push(Request::Receive(socket), Operation::Receive, id);
     }
 
-    fn cancel_receive(&mut self, id: ConnectionId) {
-        let Some(connection) = self.connections.get(id) else { return };
-        connection.operations += 1;
-        let target = user_data(Operation::Receive, id);
-        self.push(Request::Cancel(target), Operation::Cancel, id);
-    }
-
     fn arm_accepts(&mut self) {
         for number in 0..self.listeners.len() {
             let listener = &mut self.listeners[number];
@@ -609,31 +605,23 @@ impl Drop for DataRing {
         let bell = user_data(Operation::Doorbell, NO_CONNECTION);
         self.push(Request::Cancel(bell), Operation::Other, NO_CONNECTION);
         // The wait is bounded. The kernel ends any remaining operations when the ring is closed.
-        for _ in 0..1_000 {
-            let is_accepting = self.listeners.iter().any(|listener| listener.is_accepting);
-            let are_sockets_closed =
-                self.connections.ids().is_empty() && !is_accepting && !self.doorbell_armed;
-            let has_no_owner_operations = self.foreign_count == 0 && self.watched.is_empty();
-            if (are_sockets_closed && has_no_owner_operations) || self.drain_once() {
+        let wait = Wait::AtMost(Duration::from_millis(1));
+        for _ in 0..DRAIN_TICK_COUNT_MAX {
+            let is_idle = self.connections.ids().is_empty()
+                && self.listeners.iter().all(|it| !it.is_accepting)
+                && !self.doorbell_armed
+                && self.foreign_count == 0
+                && self.watched.is_empty();
+            if is_idle || self.kernel.turn(wait, &mut self.buffers, &mut self.completions).is_err()
+            {
                 break;
             }
-        }
-    }
-}
-
-impl DataRing {
-    /// Runs one iteration during drop. Returns true if it failed.
-    fn drain_once(&mut self) -> bool {
-        let wait = Wait::AtMost(Duration::from_millis(1));
-        if self.kernel.turn(wait, &mut self.buffers, &mut self.completions).is_err() {
-            return true;
-        }
-        while let Some(event) = self.next_event() {
-            if let Event::Received(received) = event {
-                self.recycle(received);
+            while let Some(event) = self.next_event() {
+                if let Event::Received(received) = event {
+                    self.recycle(received);
+                }
             }
         }
-        false
     }
 }
 

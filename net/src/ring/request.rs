@@ -8,7 +8,7 @@ use io_uring::{cqueue, opcode, squeue};
 use super::buffers::GROUP;
 use super::event::Interest;
 
-// An I/O operation that either backend can execute.
+/// An I/O operation that either backend can execute.
 #[derive(Clone, Copy)]
 pub(super) enum Request {
     /// A multishot accept.
@@ -57,17 +57,11 @@ pub(super) struct Completion {
     pub(super) has_more: bool,
 }
 
-impl Completion {
-    pub(super) const fn last(user_data: u64, result: i32) -> Self {
-        Self { user_data, result, buffer: None, has_more: false }
-    }
-}
-
 impl From<cqueue::Entry> for Completion {
     #[inline]
     fn from(entry: cqueue::Entry) -> Self {
-        let (buffer, has_more) =
-            (cqueue::buffer_select(entry.flags()), cqueue::more(entry.flags()));
+        let buffer = cqueue::buffer_select(entry.flags());
+        let has_more = cqueue::more(entry.flags());
         Self { user_data: entry.user_data(), result: entry.result(), buffer, has_more }
     }
 }

@@ -91,8 +91,7 @@ impl DataRing {
     }
 
     fn submit_send(&mut self, id: ConnectionId) {
-        let connection =
-            self.connections.get(id).expect("the caller has checked that the connection exists");
+        let connection = self.connections.get(id).expect("the connection is open");
         connection.operations += 1;
         let Connection { socket, sending, .. } = connection;
         let sending = sending.as_ref().expect("the caller has set up the send");

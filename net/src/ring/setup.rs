@@ -27,8 +27,8 @@ pub enum SetupError {
     Refused(#[source] io::Error),
     /// The kernel does not support io_uring or a required feature.
     #[error(
-        "io_uring is not supported by this kernel: GridKV requires Linux 6.1 or later and, in a container, a \
-         seccomp profile that allows it"
+        "io_uring is not supported by this kernel: GridKV requires Linux 6.1 or later and, in a \
+         container, a seccomp profile that allows it"
     )]
     Unsupported(#[source] io::Error),
     /// The process may not lock enough memory.
@@ -55,28 +55,16 @@ impl From<io::Error> for SetupError {
 
 /// Sets up the io_uring with the best options that the kernel accepts.
 pub(super) fn build(config: &Config) -> io::Result<IoUring> {
-    let completions = config.submission_count * 8;
-    let deferred = IoUring::builder()
-        .setup_single_issuer()
-        .setup_defer_taskrun()
-        .setup_taskrun_flag()
-        .setup_submit_all()
-        .setup_clamp()
-        .setup_cqsize(completions)
-        .dontfork()
-        .build(config.submission_count);
-    match deferred {
+    let mut builder = IoUring::builder();
+    builder.setup_taskrun_flag().setup_clamp().setup_cqsize(config.submission_count * 8).dontfork();
+    let mut deferred = builder.clone();
+    deferred.setup_single_issuer().setup_defer_taskrun().setup_submit_all();
+    match deferred.build(config.submission_count) {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
             tracing::warn!(
                 "this kernel's io_uring does not support deferred task running; falling back to a slower mode"
             );
-            IoUring::builder()
-                .setup_coop_taskrun()
-                .setup_taskrun_flag()
-                .setup_clamp()
-                .setup_cqsize(completions)
-                .dontfork()
-                .build(config.submission_count)
+            builder.setup_coop_taskrun().build(config.submission_count)
         }
         result => result,
     }

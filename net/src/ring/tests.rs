@@ -42,7 +42,7 @@ impl World {
     fn connect(&mut self) -> (TcpStream, ConnectionId) {
         let client = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
         client.set_read_timeout(Some(LIMIT)).unwrap();
-        let Event::Accepted { socket, .. } = self.next() else { panic!("a client connects") };
+        let Event::Accepted { socket, .. } = self.next() else { panic!("expected an accept") };
         let id = self.ring.adopt(socket);
         (client, id)
     }
@@ -67,7 +67,7 @@ impl World {
                     self.ring.recycle(received);
                 }
                 Event::Sent(..) => {}
-                other => panic!("bytes, not {other:?}"),
+                other => panic!("unexpected {other:?}"),
             }
         }
         all
@@ -101,7 +101,7 @@ fn bytes_go_in_and_out_in_order() {
     assert_eq!(world.receive(5), b"hello");
     world.ring.send(id, b"good ".to_vec());
     assert!(world.ring.is_sending(id));
-    assert!(matches!(world.next(), Event::Sent(of, empty) if of == id && empty.is_empty()));
+    assert!(matches!(world.next(), Event::Sent(conn, empty) if conn == id && empty.is_empty()));
     world.ring.send(id, b"bye".to_vec());
     world.ring.turn(Wait::No).unwrap();
     let mut reply = [0; 8];
@@ -114,10 +114,10 @@ fn assert_arrives(world: &mut World, mut client: TcpStream, id: ConnectionId, ex
     let reader = std::thread::spawn(move || {
         let mut got = vec![0; expected.len()];
         client.read_exact(&mut got).unwrap();
-        assert!(got == expected, "every byte is in its place");
+        assert!(got == expected, "the received bytes differ");
         client
     });
-    assert!(matches!(world.next(), Event::Sent(of, _) if of == id));
+    assert!(matches!(world.next(), Event::Sent(conn, _) if conn == id));
     drop(reader.join().unwrap());
 }
 
@@ -149,7 +149,7 @@ fn direct_send_that_fails_closes_the_connection() {
     let (_client, id) = world.connect();
     world.ring.finish_sending(id);
     assert_eq!(world.ring.send_now(id, b"late".to_vec()), None);
-    while !matches!(world.next(), Event::Closed(of) if of == id) {}
+    while !matches!(world.next(), Event::Closed(conn) if conn == id) {}
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn starve(world: &mut World, count: usize) -> (Vec<TcpStream>, Vec<Received>) {
     while lent.len() < buffer_count || world.ring.starved.len() < count - buffer_count {
         world.ring.turn(Wait::AtMost(Duration::from_millis(100))).unwrap();
         while let Some(event) = world.ring.next_event() {
-            let Event::Received(received) = event else { panic!("bytes, not {event:?}") };
+            let Event::Received(received) = event else { panic!("unexpected {event:?}") };
             lent.push(received);
         }
         assert!(world.started.elapsed() < LIMIT, "the buffers run out");
@@ -244,7 +244,7 @@ fn failed_receive_returns_its_buffer() {
     client.write_all(b"first").unwrap();
     // The kernel uses the buffers in order, so this is buffer 0. It is recycled below, as if the
     // kernel had reported it with an error.
-    let Event::Received(_) = world.next() else { panic!("bytes") };
+    let Event::Received(_) = world.next() else { panic!("expected a receive") };
     let failed =
         Completion { user_data: 0, result: -libc::ECONNRESET, buffer: Some(0), has_more: true };
     assert!(world.ring.on_receive(id, &failed).is_none());
@@ -254,49 +254,44 @@ fn failed_receive_returns_its_buffer() {
     assert_eq!(world.receive(20_000), vec![5; 20_000]);
 }
 
-/// A ring cannot recycle another ring's buffer.
 #[test]
 #[should_panic(expected = "goes back to the ring that lent it")]
 fn foreign_ring_cannot_recycle_a_buffer() {
     let mut world = World::new();
     let (mut client, _) = world.connect();
     client.write_all(b"hello").unwrap();
-    let Event::Received(received) = world.next() else { panic!("bytes") };
+    let Event::Received(received) = world.next() else { panic!("expected a receive") };
     World::new().ring.recycle(received);
 }
 
-/// A ring cannot read another ring's buffer.
 #[test]
 #[should_panic(expected = "is read from the ring that lent it")]
 fn foreign_ring_cannot_read_a_buffer() {
     let mut world = World::new();
     let (mut client, _) = world.connect();
     client.write_all(b"hello").unwrap();
-    let Event::Received(received) = world.next() else { panic!("bytes") };
+    let Event::Received(received) = world.next() else { panic!("expected a receive") };
     let _ = World::new().ring.bytes(&received);
 }
 
-/// Completions that overflowed the queue are fetched without waiting.
 #[test]
 fn overflowed_completions_are_fetched_without_waiting() {
     let mut world = World::new();
     world.ring.turn(Wait::No).unwrap();
     // The completion queue has eight entries per submission entry.
     let count = u64::from(CONFIG.submission_count) * 10;
+    let uring = world.ring.kernel.uring().unwrap();
     for token in 0..count {
         let data = (token << OPERATION_BITS) | Operation::Foreign as u64;
         let entry = opcode::Nop::new().build().user_data(data);
         // SAFETY: the entry points to nothing.
-        while unsafe { world.ring.kernel.uring().unwrap().submission().push(&entry) }.is_err() {
-            world.ring.kernel.uring().unwrap().submit().unwrap();
+        while unsafe { uring.submission().push(&entry) }.is_err() {
+            uring.submit().unwrap();
         }
         world.ring.foreign_count += 1;
     }
-    world.ring.kernel.uring().unwrap().submit().unwrap();
-    assert!(
-        world.ring.kernel.uring().unwrap().submission().cq_overflow(),
-        "the test is about an overflow"
-    );
+    uring.submit().unwrap();
+    assert!(uring.submission().cq_overflow());
     let mut tokens = Vec::new();
     // Each iteration fetches as many as fit.
     while world.ring.has_work() {
@@ -346,9 +341,9 @@ fn closed_client_is_reported_and_slot_reused() {
     let mut world = World::new();
     let (client, id) = world.connect();
     drop(client);
-    assert!(matches!(world.next(), Event::Ended(of) if of == id));
+    assert!(matches!(world.next(), Event::Ended(conn) if conn == id));
     world.ring.close(id);
-    assert!(matches!(world.next(), Event::Closed(of) if of == id));
+    assert!(matches!(world.next(), Event::Closed(conn) if conn == id));
     let (_client, next) = world.connect();
     assert_eq!(next.slot(), id.slot());
     assert_ne!(next, id);
@@ -368,7 +363,7 @@ fn closing_while_send_is_stuck_frees_connection() {
     }
     assert!(world.ring.is_sending(id));
     world.ring.close(id);
-    assert!(matches!(world.next(), Event::Closed(of) if of == id));
+    assert!(matches!(world.next(), Event::Closed(conn) if conn == id));
     drop(client);
 }
 
@@ -379,9 +374,9 @@ fn half_closed_client_still_gets_its_reply() {
     client.write_all(b"question").unwrap();
     client.shutdown(Shutdown::Write).unwrap();
     assert_eq!(world.receive(8), b"question");
-    assert!(matches!(world.next(), Event::Ended(of) if of == id));
+    assert!(matches!(world.next(), Event::Ended(conn) if conn == id));
     world.ring.send(id, b"answer".to_vec());
-    assert!(matches!(world.next(), Event::Sent(of, _) if of == id));
+    assert!(matches!(world.next(), Event::Sent(conn, _) if conn == id));
     world.ring.close(id);
     assert!(matches!(world.next(), Event::Closed(_)));
     let mut reply = Vec::new();
@@ -494,7 +489,7 @@ fn submitted_operations_complete_among_receives() {
                 received += world.ring.bytes(&bytes).len();
                 world.ring.recycle(bytes);
             }
-            other => panic!("bytes or a completion, not {other:?}"),
+            other => panic!("unexpected {other:?}"),
         }
     }
     assert_eq!(tokens, (0..200).map(|index| TOKEN_END - 1 - index).collect());
@@ -509,10 +504,8 @@ fn failed_submitted_operation_reports_its_error() {
     let nowhere = opcode::Fsync::new(types::Fd(-1)).build();
     // SAFETY: the entry points to nothing.
     unsafe { world.ring.submit(nowhere, 7) };
-    let Event::Completed(Completed { token: 7, result }) = world.next() else {
-        panic!("it is reported")
-    };
-    assert_eq!(result, -libc::EBADF);
+    let expected = Completed { token: 7, result: -libc::EBADF };
+    assert!(matches!(world.next(), Event::Completed(actual) if actual == expected));
 }
 
 #[test]
@@ -531,15 +524,13 @@ fn submitted_operation_wakes_a_sleeping_ring() {
         // Without the completion, this would block for the full limit.
         world.ring.turn(Wait::AtMost(LIMIT)).unwrap();
         assert!(before.elapsed() < LIMIT);
-        let Event::Completed(Completed { token: of, result: 1 }) = world.next() else {
-            panic!("a byte")
-        };
-        assert_eq!((of, byte), (token, *b"x"));
+        let expected = Completed { token, result: 1 };
+        assert!(matches!(world.next(), Event::Completed(actual) if actual == expected));
+        assert_eq!(byte, *b"x");
         writing.join().unwrap();
     }
 }
 
-/// Dropping a ring waits for the operations submitted to it.
 #[test]
 fn dropped_ring_waits_for_its_operations() {
     let mut world = World::new();

@@ -69,29 +69,27 @@ struct Current {
 
 impl Current {
     fn read(files: &Files, now: Instant) -> Result<Self, String> {
-        let (changed_at, config) = (files.changed_at(), Arc::new(files.read()?));
+        // Read first, so that a change during loading triggers another reload.
+        let changed_at = files.changed_at();
+        let config = Arc::new(files.read()?);
         let presented_chain = certificates(&files.certificate)?;
         let ends_at = presented_chain.iter().filter_map(|it| ends_at(it)).min();
         let ends_at = ends_at.ok_or("cannot read the expiry date of the certificate")?;
         Ok(Self { config, changed_at, checked_at: now, ends_at, warned_at: None })
     }
 
-    /// Logs a warning if a certificate expires soon.
     fn warn(&mut self, now: Instant) {
         let remaining = self.ends_at.duration_since(SystemTime::now()).unwrap_or_default();
         let is_warned =
             self.warned_at.is_some_and(|at| now.saturating_duration_since(at) < WARNING_INTERVAL);
         if remaining < EXPIRY_WARNING_PERIOD && !is_warned {
             self.warned_at = Some(now);
-            tracing::warn!(
-                days = remaining.as_secs() / 86_400,
-                "the TLS certificate for clients expires soon"
-            );
+            let days = remaining.as_secs() / 86_400;
+            tracing::warn!(days, "the TLS certificate for clients expires soon");
         }
     }
 }
 
-/// Returns the expiry of a certificate.
 fn ends_at(certificate: &[u8]) -> Option<SystemTime> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let seconds = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
@@ -123,20 +121,16 @@ fn names(certificate: &[u8], kind: NameKind) -> Vec<String> {
 }
 
 impl Files {
-    fn paths(&self) -> impl Iterator<Item = &PathBuf> {
-        [&self.certificate, &self.key].into_iter().chain(&self.clients)
-    }
-
     fn changed_at(&self) -> Vec<Option<SystemTime>> {
-        let changed_at = |path: &PathBuf| path.metadata().and_then(|it| it.modified()).ok();
-        self.paths().map(changed_at).collect()
+        let paths = [&self.certificate, &self.key].into_iter().chain(&self.clients);
+        paths.map(|path| path.metadata().ok()?.modified().ok()).collect()
     }
 
     fn read(&self) -> Result<ServerConfig, String> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let chain = certificates(&self.certificate)?;
-        let key = PrivateKeyDer::from_pem_file(&self.key)
-            .map_err(|error| format!("{}: {error}", self.key.display()))?;
+        let key =
+            PrivateKeyDer::from_pem_file(&self.key).map_err(|it| file_error(&self.key, it))?;
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?;
@@ -144,39 +138,33 @@ impl Files {
             Some(clients) => {
                 let mut roots = RootCertStore::empty();
                 for certificate in certificates(clients)? {
-                    roots
-                        .add(certificate)
-                        .map_err(|error| format!("{}: {error}", clients.display()))?;
+                    roots.add(certificate).map_err(|error| file_error(clients, error))?;
                 }
-                let verifier =
+                let mut verifier =
                     WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
-                let verifier = if self.requires_client_certificate {
-                    verifier
-                } else {
-                    verifier.allow_unauthenticated()
-                };
+                if !self.requires_client_certificate {
+                    verifier = verifier.allow_unauthenticated();
+                }
                 builder.with_client_cert_verifier(verifier.build().map_err(|it| it.to_string())?)
             }
             None => builder.with_no_client_auth(),
         };
-        builder
-            .with_single_cert(chain, key)
-            .map_err(|error| format!("{}: {error}", self.certificate.display()))
+        builder.with_single_cert(chain, key).map_err(|error| file_error(&self.certificate, error))
     }
+}
+
+fn file_error(path: &Path, error: impl std::fmt::Display) -> String {
+    format!("{}: {error}", path.display())
 }
 
 /// Reads all certificates from a PEM file. Fails if it has none.
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let file_error = |problem: String| format!("{}: {problem}", path.display());
-    let parsed =
-        CertificateDer::pem_file_iter(path).map_err(|error| file_error(error.to_string()))?;
-    let parsed: Result<Vec<_>, _> = parsed.collect();
-    let parsed = parsed.map_err(|error| file_error(error.to_string()))?;
-    if parsed.is_empty() {
-        Err(file_error("the file contains no certificate".to_owned()))
-    } else {
-        Ok(parsed)
+    let parsed = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
+    let chain: Vec<_> = parsed.map_err(|error| file_error(path, error))?;
+    if chain.is_empty() {
+        return Err(file_error(path, "the file contains no certificate"));
     }
+    Ok(chain)
 }
 
 impl Identity {
@@ -197,11 +185,8 @@ impl Identity {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).ends_at
     }
 
-    /// Creates the server end of a new connection.
-    ///
-    /// # Panics
-    ///
-    /// Never, because the configuration was validated when it was loaded.
+    /// Creates the server end of a new connection. Checks the files for changes at most once per
+    /// second, with blocking I/O.
     #[must_use]
     pub fn accept(&self, now: Instant) -> Secure {
         Secure::new(self.new_connection(now).into())
@@ -241,7 +226,7 @@ pub struct Secure {
 
 impl std::fmt::Debug for Secure {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Secure").field("is_handshaking", &self.is_handshaking()).finish()
+        f.debug_struct("TlsConnection").field("is_handshaking", &self.is_handshaking()).finish()
     }
 }
 
@@ -293,11 +278,8 @@ impl Secure {
         Ok(())
     }
 
-    /// Encrypts data to send.
-    ///
-    /// # Panics
-    ///
-    /// Never: writing to memory does not fail.
+    /// Encrypts `plaintext` and returns all pending output for the socket. Data written during the
+    /// handshake is buffered until it completes.
     #[must_use]
     pub fn seal(&mut self, plaintext: &[u8]) -> Vec<u8> {
         self.connection.writer().write_all(plaintext).expect("the TLS buffer is unbounded");
@@ -311,10 +293,6 @@ impl Secure {
     }
 
     /// Takes the output for the socket.
-    ///
-    /// # Panics
-    ///
-    /// Never: writing to memory does not fail.
     #[must_use]
     pub fn take_output(&mut self) -> Vec<u8> {
         let mut out = Vec::new();

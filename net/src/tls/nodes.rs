@@ -52,20 +52,16 @@ impl Nodes {
         let key = provider.key_provider.load_private_key(PrivateKeyDer::Pkcs8(secret));
         let key = key.expect("any 32 bytes are a secret key");
         let public = CertificateDer::from([&PUBLIC_KEY_PREFIX[..], public].concat());
-        assert_eq!(
-            key.public_key().as_deref(),
-            Some(&*public),
-            "the public key matches the private key"
-        );
+        assert_eq!(key.public_key().as_deref(), Some(&*public), "the keys form a pair");
         let certified_key = Arc::new(CertifiedKey::new(vec![public], key));
+        let server_key = AlwaysResolvesServerRawPublicKeys::new(Arc::clone(&certified_key));
+        let client_key = AlwaysResolvesClientRawPublicKeys::new(certified_key);
         let any = Arc::new(AnyKey(Arc::clone(&provider)));
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
             .expect("the crypto provider supports TLS 1.3")
             .with_client_cert_verifier(Arc::clone(&any) as Arc<dyn ClientCertVerifier>)
-            .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(Arc::clone(
-                &certified_key,
-            ))));
+            .with_cert_resolver(Arc::new(server_key));
         // Disable resumption, so that every connection proves the keys again.
         server.send_tls13_tickets = 0;
         let mut client = ClientConfig::builder_with_provider(provider)
@@ -73,19 +69,13 @@ impl Nodes {
             .expect("the crypto provider supports TLS 1.3")
             .dangerous()
             .with_custom_certificate_verifier(any)
-            .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(
-                certified_key,
-            )));
+            .with_client_cert_resolver(Arc::new(client_key));
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
         Self { server: Arc::new(server), client: Arc::new(client) }
     }
 
     /// Creates the accepting end of a connection.
-    ///
-    /// # Panics
-    ///
-    /// Never, because the configuration is valid.
     #[must_use]
     pub fn accept(&self) -> Secure {
         let connection = ServerConnection::new(Arc::clone(&self.server));
@@ -93,10 +83,6 @@ impl Nodes {
     }
 
     /// Creates the dialling end of a connection.
-    ///
-    /// # Panics
-    ///
-    /// Never, because the configuration is valid.
     #[must_use]
     pub fn dial(&self) -> Secure {
         // The name is not sent.
@@ -126,19 +112,6 @@ pub(crate) fn quic_key(presented: Box<dyn std::any::Any>) -> Option<[u8; 32]> {
 /// Accepts any key for which the peer proves possession of the secret.
 #[derive(Debug)]
 struct AnyKey(Arc<CryptoProvider>);
-
-impl AnyKey {
-    fn verify(
-        &self,
-        message: &[u8],
-        key: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        let key = SubjectPublicKeyInfoDer::from(key.as_ref());
-        let algorithms = &self.0.signature_verification_algorithms;
-        verify_tls13_signature_with_raw_key(message, &key, signature, algorithms)
-    }
-}
 
 fn tls12_error() -> Error {
     Error::General("connections between nodes require TLS 1.3".to_owned())
@@ -171,7 +144,9 @@ impl ServerCertVerifier for AnyKey {
         key: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.verify(message, key, signature)
+        let key = SubjectPublicKeyInfoDer::from(key.as_ref());
+        let algorithms = &self.0.signature_verification_algorithms;
+        verify_tls13_signature_with_raw_key(message, &key, signature, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -212,7 +187,7 @@ impl ClientCertVerifier for AnyKey {
         key: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.verify(message, key, signature)
+        ServerCertVerifier::verify_tls13_signature(self, message, key, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -246,36 +221,32 @@ mod tests {
     ];
 
     fn bytes(hex: &str) -> [u8; 32] {
-        let byte =
-            |at| u8::from_str_radix(&hex[at * 2..at * 2 + 2], 16).expect("it is hexadecimal");
-        std::array::from_fn(byte)
+        std::array::from_fn(|index| u8::from_str_radix(&hex[index * 2..][..2], 16).unwrap())
     }
 
     /// Passes the output of each end to the other, until neither has any.
     fn pass(one: &mut Secure, other: &mut Secure, received: &mut [Vec<u8>; 2]) {
         while one.has_output() || other.has_output() {
             let (from_one, from_other) = (one.take_output(), other.take_output());
-            other.open(&from_one, &mut received[1]).expect("it can be read");
-            one.open(&from_other, &mut received[0]).expect("it can be read");
+            other.open(&from_one, &mut received[1]).unwrap();
+            one.open(&from_other, &mut received[0]).unwrap();
         }
     }
 
-    /// Each end learns the other's key, and data written before the handshake completes is
-    /// delivered.
     #[test]
     fn handshake_exchanges_keys_and_keeps_early_data() {
         let [one, other] = KEYS.map(|(secret, public)| Nodes::new(&bytes(secret), &bytes(public)));
         let (mut dialled, mut accepted, mut received) =
             (one.dial(), other.accept(), Default::default());
         let hello = dialled.seal(b"hello");
-        accepted.open(&hello, &mut Vec::new()).expect("it begins");
+        accepted.open(&hello, &mut Vec::new()).unwrap();
         pass(&mut dialled, &mut accepted, &mut received);
         assert_eq!(received, [Vec::new(), b"hello".to_vec()]);
         assert_eq!(dialled.node_key(), Some(bytes(KEYS[1].1)));
         assert_eq!(accepted.node_key(), Some(bytes(KEYS[0].1)));
         let reply = accepted.seal(b"well");
         assert!(!reply.windows(4).any(|window| window == b"well"));
-        dialled.open(&reply, &mut received[0]).expect("it can be read");
+        dialled.open(&reply, &mut received[0]).unwrap();
         assert_eq!(received[0], b"well");
     }
 

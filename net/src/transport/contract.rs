@@ -94,11 +94,7 @@ impl End {
         wait("dial", &dialled.socket, flags(dialled.ready));
         streams.finish(&dialled.socket).expect("dial: the connection attempt failed");
         let (accepted, address) = other.accept();
-        assert_eq!(
-            address.ip(),
-            self.options.address.ip(),
-            "addresses: an accepted stream has the wrong peer address"
-        );
+        assert_eq!(address.ip(), self.options.address.ip(), "accept: wrong peer address");
         let dialled = std::sync::Arc::into_inner(dialled.socket);
         [dialled.expect("dial: the transport must not keep a reference to the socket"), accepted]
     }
@@ -111,7 +107,7 @@ const fn flags(ready: Interest) -> PollFlags {
     }
 }
 
-/// Waits up to `limit` until one of the descriptors is ready. Returns true if one is.
+/// Returns true if one of the descriptors becomes ready within `timeout`.
 fn is_ready(waiting: &mut [PollFd<'_>], limit: Duration) -> bool {
     let deadline = Instant::now() + limit;
     loop {
@@ -157,12 +153,9 @@ fn read(socket: &OwnedFd, position: usize) -> Option<usize> {
     match rustix::net::recv(socket, &mut buffer, RecvFlags::DONTWAIT) {
         Ok((0, _)) => None,
         Ok((len, _)) => {
-            let mismatch = (0..len).find(|at| buffer[*at] != byte_at(position + at));
-            assert_eq!(
-                mismatch.map(|at| position + at),
-                None,
-                "order: wrong byte at this position"
-            );
+            for (offset, byte) in (position..).zip(&buffer[..len]) {
+                assert_eq!(*byte, byte_at(offset), "order: wrong byte at offset {offset}");
+            }
             Some(len)
         }
         Err(Errno::AGAIN | Errno::INTR) => Some(0),
@@ -174,9 +167,7 @@ fn read(socket: &OwnedFd, position: usize) -> Option<usize> {
 fn write_all(context: &str, writer: &OwnedFd, end: usize) {
     let mut written = 0;
     while written < end {
-        let count = write(writer, written, end);
-        let count =
-            count.unwrap_or_else(|| panic!("{context}: the stream has ended for its writer"));
+        let count = write(writer, written, end).unwrap_or_else(|| panic!("{context}: broken pipe"));
         written += count;
         if count == 0 {
             wait(context, writer, PollFlags::OUT);
@@ -188,17 +179,14 @@ fn write_all(context: &str, writer: &OwnedFd, end: usize) {
 fn transfer([writer, reader]: [&OwnedFd; 2], mut written: usize, mut verified: usize, end: usize) {
     while verified < end {
         let wrote = if written < end { write(writer, written, end) } else { Some(0) };
-        let wrote = wrote.expect("order: the stream has ended for its writer");
-        let count =
-            read(reader, verified).expect("order: the stream has ended before its last byte");
-        (written, verified) = (written + wrote, verified + count);
+        let wrote = wrote.expect("order: broken pipe");
+        let count = read(reader, verified).expect("order: premature EOF");
+        written += wrote;
+        verified += count;
         if wrote + count == 0 {
             let flags = if written < end { PollFlags::OUT } else { PollFlags::empty() };
             let mut both = [PollFd::new(reader, PollFlags::IN), PollFd::new(writer, flags)];
-            assert!(
-                is_ready(&mut both, DEADLINE),
-                "order: byte {verified} of {end} does not arrive"
-            );
+            assert!(is_ready(&mut both, DEADLINE), "order: timed out at byte {verified} of {end}");
         }
     }
 }
@@ -216,15 +204,9 @@ fn read_to_end(context: &str, reader: &OwnedFd, end: usize) {
 }
 
 fn idle_endpoint_has_nothing_to_accept(ends: &[End; 2]) {
-    for end in ends {
-        assert!(
-            end.endpoint.streams.accept().expect("accept").is_none(),
-            "accept: returned a stream although no peer has connected"
-        );
-        assert!(
-            end.endpoint.datagrams.receive(&mut [0; 16]).is_none(),
-            "datagrams: received one although none was sent"
-        );
+    for Endpoint { streams, datagrams } in ends.iter().map(|it| &it.endpoint) {
+        assert!(streams.accept().expect("accept").is_none(), "accept: spurious stream");
+        assert!(datagrams.receive(&mut [0; 16]).is_none(), "datagrams: spurious datagram");
     }
 }
 
@@ -241,8 +223,7 @@ fn backpressure_is_per_stream([one, other]: &[End; 2]) {
     let [writer, reader] = one.connect(other);
     let mut written = 0;
     loop {
-        let count =
-            write(&writer, written, usize::MAX).expect("backpressure: the stream has ended");
+        let count = write(&writer, written, usize::MAX).expect("backpressure: broken pipe");
         written += count;
         assert!(written <= UNREAD_BYTES_MAX, "backpressure: unread data is buffered without limit");
         if count == 0 && !is_ready(&mut [PollFd::new(&writer, PollFlags::OUT)], STALL_TIME) {
@@ -271,10 +252,7 @@ fn data_before_close_is_delivered([one, other]: &[End; 2]) {
     read_to_end("close", &left, SHORT_BYTES);
     let deadline = Instant::now() + DEADLINE;
     while write(&left, 0, 1_000).is_some() {
-        assert!(
-            Instant::now() < deadline,
-            "close: writes keep succeeding after the peer has closed"
-        );
+        assert!(Instant::now() < deadline, "close: writes to a closed peer keep succeeding");
         is_ready(&mut [PollFd::new(&left, PollFlags::OUT)], RESEND_INTERVAL);
     }
 }
@@ -283,10 +261,8 @@ fn dial_to_closed_port_fails([one, _]: &[End; 2]) {
     let closed_address = free_address(Ipv4Addr::LOCALHOST.into()).expect("a free port");
     if let Ok(dialled) = one.endpoint.streams.dial(closed_address) {
         wait("dial: to a closed port", &dialled.socket, flags(dialled.ready));
-        assert!(
-            one.endpoint.streams.finish(&dialled.socket).is_err(),
-            "dial: succeeded although the port is closed"
-        );
+        let result = one.endpoint.streams.finish(&dialled.socket);
+        assert!(result.is_err(), "dial: succeeded although the port is closed");
     }
 }
 
@@ -307,11 +283,7 @@ fn send_until_it_arrives(from: &End, to: &End, address: SocketAddr, bytes: &[u8]
     let datagrams = &to.endpoint.datagrams;
     let mut buffer = [0; 2 * DATAGRAM_BYTES_MAX];
     loop {
-        assert!(
-            Instant::now() < deadline,
-            "datagrams: no datagram of {} bytes arrived",
-            bytes.len()
-        );
+        assert!(Instant::now() < deadline, "datagrams: none of {} bytes arrived", bytes.len());
         from.endpoint.datagrams.send(address, bytes);
         while is_ready(&mut [PollFd::new(datagrams.descriptor(), PollFlags::IN)], RESEND_INTERVAL) {
             let Some((len, sender)) = datagrams.receive(&mut buffer) else { continue };

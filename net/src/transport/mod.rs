@@ -5,10 +5,10 @@
 //! streams of all transports, and TCP pays no overhead for the abstraction.
 //!
 //! ```text
-//!   dial(address) -> Dialled, whose socket becomes ready when the attempt completes
-//!        |                                                  peer_waiting() becomes readable
+//!   dial(address) -> Connecting, whose socket becomes ready when the attempt completes
+//!        |                                                  accept_fd() becomes readable
 //!        v                                                            |
-//!   finish(socket) -> connected, or an error                          v
+//!   finish_dial(socket) -> connected, or an error                     v
 //!        |                                                  accept() -> socket and address
 //!        +------------> read, write, shut down, close <---------------+
 //! ```
@@ -43,11 +43,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use gridkv_cluster::identity::{DATAGRAM_BYTES_MAX, Identity};
+pub use gridkv_cluster::registry::UnknownName;
 
 pub use self::opening::{First, read_preamble, send_preamble};
 pub use self::registry::{Encryption, Registry, Transport};
 pub use crate::ring::Interest;
-pub use gridkv_cluster::registry::UnknownName;
 
 /// The options for opening a transport.
 #[derive(Clone, Debug)]

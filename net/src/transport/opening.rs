@@ -4,9 +4,9 @@
 use std::io;
 use std::os::fd::OwnedFd;
 
+use gridkv_cluster::wire::preamble::{self, MAGIC, Preamble};
+use rustix::io::Errno;
 use rustix::net::RecvFlags;
-
-use gridkv_cluster::wire::preamble::{self, NotANode, Preamble};
 
 /// Sends the preamble on a new stream.
 ///
@@ -42,24 +42,15 @@ pub fn read_preamble(socket: &OwnedFd) -> First {
         Ok((0, _)) => return First::Nobody,
         Ok((len, _)) if len < preamble::BYTES => {
             // Reject immediately if the bytes so far cannot be the start of a preamble.
-            let expected = Preamble::new(0, false).encode();
-            let prefix_len = len.min(6);
-            return if bytes[..prefix_len] == expected[..prefix_len] {
-                First::Incomplete
-            } else {
-                First::Nobody
-            };
+            let is_prefix = MAGIC.starts_with(&bytes[..len.min(MAGIC.len())]);
+            return if is_prefix { First::Incomplete } else { First::Nobody };
         }
         Ok(_) => {}
-        Err(rustix::io::Errno::AGAIN | rustix::io::Errno::INTR) => return First::Incomplete,
+        Err(Errno::AGAIN | Errno::INTR) => return First::Incomplete,
         Err(_) => return First::Nobody,
     }
     match rustix::net::recv(socket, &mut bytes, RecvFlags::DONTWAIT) {
-        Ok((preamble::BYTES, _)) => {}
-        _ => return First::Nobody,
-    }
-    match Preamble::decode(&bytes) {
-        Ok(preamble) => First::Preamble(preamble),
-        Err(NotANode) => First::Nobody,
+        Ok((preamble::BYTES, _)) => Preamble::decode(&bytes).map_or(First::Nobody, First::Preamble),
+        _ => First::Nobody,
     }
 }

@@ -5,9 +5,9 @@
 //!
 //! let mut registry = Registry::new();
 //! let tcp = registry.get("tcp").unwrap().clone();
-//! registry.register("own", Transport::new(Encryption::Optional, move |options| tcp.open(options)));
-//! assert!(registry.get("own").is_ok());
-//! assert!(registry.get("pigeon").unwrap_err().to_string().contains("own, "));
+//! registry.register("custom", Transport::new(Encryption::Optional, move |it| tcp.open(it)));
+//! assert!(registry.get("custom").is_ok());
+//! assert!(registry.get("unknown").unwrap_err().to_string().contains("custom, "));
 //! ```
 
 use std::fmt;
@@ -32,7 +32,7 @@ pub enum Encryption {
 
 type Open = dyn Fn(&Options) -> io::Result<Endpoint> + Send + Sync;
 
-/// A kind of transport.
+/// A factory for the endpoints of one protocol. Cheap to clone.
 #[derive(Clone)]
 pub struct Transport {
     encryption: Encryption,

@@ -28,7 +28,7 @@ pub enum Eviction {
 }
 
 impl Eviction {
-    /// All policies with their Redis names.
+    /// All policies with their Redis names, in declaration order, which [`Self::name`] relies on.
     pub const NAMED: [(&str, Self); 8] = [
         ("noeviction", Self::Refuse),
         ("allkeys-lfu", Self::Lfu),

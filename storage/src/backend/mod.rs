@@ -304,7 +304,7 @@ pub trait Records {
     ) -> Result<Applied, Error>;
 
     /// Like [`Records::apply`], for a record fetched by anti-entropy. A store should exceed its
-    /// limits as far as `reserve` allows, or a full cluster cannot garbage-collect tombstones.
+    /// limits as far as the reserve allows, or a full cluster cannot garbage-collect tombstones.
     ///
     /// # Errors
     ///
@@ -314,9 +314,8 @@ pub trait Records {
         token: Token,
         mutation: &Mutation<'_>,
         now: WallTime,
-        reserve: Reserve,
+        _reserve: Reserve,
     ) -> Result<Applied, Error> {
-        let _ = reserve;
         self.apply(token, mutation, now)
     }
 
@@ -327,12 +326,11 @@ pub trait Records {
     /// instead. A store with a WAL always returns `None`.
     fn patch(
         &mut self,
-        token: Token,
-        key: &[u8],
-        patch: Patch<'_>,
-        now: WallTime,
+        _token: Token,
+        _key: &[u8],
+        _patch: Patch<'_>,
+        _now: WallTime,
     ) -> Option<Record<'_>> {
-        let _ = (token, key, patch, now);
         None
     }
 
@@ -384,10 +382,8 @@ pub trait Records {
     /// # Errors
     ///
     /// [`ReadError`] if the record cannot be read.
-    fn load_now(&mut self, token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
-        unreachable!(
-            "cannot load {token:?} {key:?}: a store that returns `OnDisk` must implement loading"
-        )
+    fn load_now(&mut self, _token: Token, key: &[u8]) -> Result<Ticket, ReadError> {
+        unreachable!("cannot load {key:?}: a store that returns `OnDisk` must implement loading")
     }
 
     /// Returns the next ready ticket. Each ticket becomes ready exactly once, in [`Log::turn`].
@@ -396,14 +392,11 @@ pub trait Records {
     }
 
     /// Releases a ticket, which allows the records loaded for it to be dropped.
-    fn release(&mut self, ticket: Ticket) {
-        let _ = ticket;
-    }
+    fn release(&mut self, _ticket: Ticket) {}
 
-    /// Registers `observer` to be notified of every value that expires or is evicted. This lets
+    /// Registers an observer to be notified of every value that expires or is evicted. This lets
     /// other threads read cached copies of records without calling [`Records::get`].
-    fn observe(&mut self, observer: Observer) -> Reporting {
-        drop(observer);
+    fn observe(&mut self, _observer: Observer) -> Reporting {
         Reporting::Nothing
     }
 }
@@ -413,9 +406,7 @@ pub trait Records {
 pub trait Log {
     /// Processes completed disk operations and submits new ones. The core calls this once per event
     /// loop iteration, after executing that iteration's commands.
-    fn turn(&mut self, now: Instant) {
-        let _ = now;
-    }
+    fn turn(&mut self, _now: Instant) {}
 
     /// Returns the deadline for the next call of [`Log::turn`] if no other event occurs first.
     fn turn_due_at(&self) -> Option<Instant> {
@@ -434,8 +425,7 @@ pub trait Log {
 
     /// Returns the position that must be durable before the key's record may be exposed to clients,
     /// or `None` if the record is already durable.
-    fn unsettled(&self, token: Token, key: &[u8]) -> Option<LogPosition> {
-        let _ = (token, key);
+    fn unsettled(&self, _token: Token, _key: &[u8]) -> Option<LogPosition> {
         None
     }
 
@@ -528,14 +518,14 @@ pub trait Replicable {
     /// Like [`Keyspace::walk`], but visits complete mutations and tombstones, so that another store
     /// that applies them ends up with the same accepted records. An expired record is visited as it
     /// was accepted or, if its value was freed, as a tombstone with an expiry. Only records
-    /// selected by `wants` are read and visited; `wants` may be called more than once per record.
+    /// selected by `filter` are read and visited; it may be called more than once per record.
     ///
     /// A corrupt record is first reported through a ticket and then skipped.
     fn walk_accepted(
         &mut self,
         from: Token,
         budget: usize,
-        wants: &mut dyn FnMut(Token, Version) -> bool,
+        filter: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>>;
 
@@ -566,8 +556,7 @@ pub trait Replicable {
 
     /// Changes the hash key used to compute tokens. Returns false, changing nothing, if the store
     /// holds keys or tombstones. A disk-backed store accepts any hash key when it is opened.
-    fn rekey(&mut self, token_key: &TokenKey) -> bool {
-        let _ = token_key;
+    fn rekey(&mut self, _token_key: &TokenKey) -> bool {
         false
     }
 }

@@ -25,6 +25,9 @@ pub type Open<'a> = &'a dyn Fn(&Options) -> Box<dyn Storage>;
 /// Wall-clock time at which the checks start.
 const START: WallTime = WallTime::from_millis(1_700_000_000_000);
 
+const WON_NEW: Applied = Applied::Won { replaced: false };
+const WON_OVER: Applied = Applied::Won { replaced: true };
+
 /// Runs all checks.
 pub fn check(open: Open<'_>) {
     written_value_is_found_with_its_version(open);
@@ -109,61 +112,35 @@ pub fn try_apply(
     mutation: &Mutation<'_>,
     now: WallTime,
 ) -> Result<Applied, Error> {
+    retry(store, |store| match store.apply(token_of(mutation.key), mutation, now) {
+        Err(Error::Busy(ticket)) => Step::Loading(ticket),
+        result => Step::Done(result),
+    })
+}
+
+/// Repeats `attempt` until it completes. Waits for each ticket, and releases them all at the end.
+fn retry<T>(store: &mut dyn Storage, mut attempt: impl FnMut(&mut dyn Storage) -> Step<T>) -> T {
     let mut tickets = Vec::new();
     loop {
-        match store.apply(token_of(mutation.key), mutation, now) {
-            Err(Error::Busy(ticket)) => {
-                wait_for(store, ticket);
-                tickets.push(ticket);
-            }
-            result => {
+        match attempt(store) {
+            Step::Done(result) => {
                 tickets.into_iter().for_each(|ticket| store.release(ticket));
                 return result;
             }
+            Step::Loading(ticket) => {
+                wait_for(store, ticket);
+                tickets.push(ticket);
+            }
         }
     }
 }
 
-fn record_keeps_its_type(open: Open<'_>) {
-    let mut store = open(&options(Tombstones::Keep));
-    for (number, value_type) in (1..).zip([ValueType::Hash, ValueType::String, ValueType::Hash]) {
-        apply(&mut *store, &Mutation { value_type, ..set(b"k", b"same", number) }, START);
-        preload(&mut *store, b"k");
-        let found = store.get(token_of(b"k"), b"k", START);
-        assert!(matches!(found, Lookup::Found(it) if it.value_type == value_type), "{found:?}");
-    }
-}
-
-fn patch_is_applied_fully_or_declined(open: Open<'_>) {
-    let mut store = open(&options(Tombstones::Drop));
-    let (mut value, expires_at) = (vec![0; 20], Some(START + Duration::from_secs(9)));
-    let first = Mutation { value_type: ValueType::Hash, expires_at, ..set(b"k", &value, 1) };
-    apply(&mut *store, &first, START);
-    let mut last = version(1);
-    for (number, value_len) in (2_u8..).zip([20, 21, 19, 5_000, 1, 300]) {
-        let change = |bytes: &mut [u8]| bytes[..value_len].fill(number);
-        let patch = Patch { version: version(number.into()), value_len, apply: &change };
-        if store.patch(token_of(b"k"), b"k", patch, START).is_some() {
-            (value, last) = (vec![number; value_len], patch.version);
-        }
-        preload(&mut *store, b"k");
-        let expected =
-            Record { value: &value, value_type: ValueType::Hash, version: last, expires_at };
-        assert_eq!(store.get(token_of(b"k"), b"k", START), Lookup::Found(expected));
-    }
-}
-
-/// Loads a key so that its lookups are served from memory until the store is dropped.
-fn preload(store: &mut dyn Storage, key: &[u8]) {
+/// Looks up a key. If it has to be loaded first, it stays pinned until the store is dropped.
+fn get<'a>(store: &'a mut dyn Storage, key: &[u8], now: WallTime) -> Lookup<'a> {
     if store.accepted(token_of(key), key) == Accepted::Unknown {
         let ticket = store.load(token_of(key), key);
         wait_for(store, ticket);
     }
-}
-
-/// Looks up a key, loading it first if necessary.
-fn get<'a>(store: &'a mut dyn Storage, key: &[u8], now: WallTime) -> Lookup<'a> {
-    preload(store, key);
     store.get(token_of(key), key, now)
 }
 
@@ -202,22 +179,10 @@ pub fn wait_until_durable(store: &mut dyn Storage) {
 /// Returns the live value of a key, reading it from disk if necessary.
 pub fn value_of(store: &mut dyn Storage, key: &[u8], now: WallTime) -> Option<Vec<u8>> {
     let token = token_of(key);
-    let value = |store: &dyn Storage| -> Result<Option<Vec<u8>>, OnDisk> {
-        let record = store.peek(token, key, now).record()?;
-        Ok(record.map(|record| record.value.to_vec()))
-    };
-    loop {
-        if let Ok(found) = value(store) {
-            return found;
-        }
-        let ticket = store.load(token, key);
-        wait_for(store, ticket);
-        let loaded = value(store);
-        store.release(ticket);
-        if let Ok(loaded) = loaded {
-            return loaded;
-        }
-    }
+    retry(store, |store| match store.peek(token, key, now).record() {
+        Ok(record) => Step::Done(record.map(|record| record.value.to_vec())),
+        Err(OnDisk) => Step::Loading(store.load(token, key)),
+    })
 }
 
 /// Runs one step of a scan, waiting for any disk reads.
@@ -228,42 +193,20 @@ pub fn step(
     now: WallTime,
     visit: &mut dyn FnMut(Entry<'_>),
 ) -> Option<Token> {
-    let mut tickets = Vec::new();
-    let next = loop {
-        match store.walk(from, budget, now, visit) {
-            Step::Done(next) => break next,
-            Step::Loading(ticket) => {
-                wait_for(store, ticket);
-                tickets.push(ticket);
-            }
-        }
-    };
-    tickets.into_iter().for_each(|ticket| store.release(ticket));
+    let next = retry(store, |store| store.walk(from, budget, now, visit));
     assert!(next.is_none_or(|next| next > from), "a scan makes progress");
     next
 }
 
-/// Returns the key of a random record.
 fn random_key(store: &mut dyn Storage, now: WallTime) -> Option<Vec<u8>> {
-    let mut tickets = Vec::new();
-    let key = loop {
-        match store.random(now) {
-            Step::Done(entry) => {
-                assert!(entry.is_none_or(|entry| entry.token == token_of(entry.key)));
-                break entry.map(|entry| entry.key.to_vec());
-            }
-            Step::Loading(ticket) => {
-                wait_for(store, ticket);
-                tickets.push(ticket);
-            }
+    retry(store, |store| match store.random(now) {
+        Step::Done(entry) => {
+            assert!(entry.is_none_or(|entry| entry.token == token_of(entry.key)));
+            Step::Done(entry.map(|entry| entry.key.to_vec()))
         }
-    };
-    tickets.into_iter().for_each(|ticket| store.release(ticket));
-    key
+        Step::Loading(ticket) => Step::Loading(ticket),
+    })
 }
-
-const WON_NEW: Applied = Applied::Won { replaced: false };
-const WON_OVER: Applied = Applied::Won { replaced: true };
 
 /// Returns the tokens, keys and values of a full scan made in steps of `budget`.
 pub fn scan_all(
@@ -286,8 +229,34 @@ pub fn scan_all(
     keys.into_iter().map(with_value).collect()
 }
 
-/// A written value is found with its version.
-pub fn written_value_is_found_with_its_version(open: Open<'_>) {
+fn record_keeps_its_type(open: Open<'_>) {
+    let mut store = open(&options(Tombstones::Keep));
+    for (number, value_type) in (1..).zip([ValueType::Hash, ValueType::String, ValueType::Hash]) {
+        apply(&mut *store, &Mutation { value_type, ..set(b"k", b"same", number) }, START);
+        let found = get(&mut *store, b"k", START);
+        assert!(matches!(found, Lookup::Found(record) if record.value_type == value_type));
+    }
+}
+
+fn patch_is_applied_fully_or_declined(open: Open<'_>) {
+    let mut store = open(&options(Tombstones::Drop));
+    let (mut value, expires_at) = (vec![0; 20], Some(START + Duration::from_secs(9)));
+    let first = Mutation { value_type: ValueType::Hash, expires_at, ..set(b"k", &value, 1) };
+    apply(&mut *store, &first, START);
+    let mut last = version(1);
+    for (number, value_len) in (2_u8..).zip([20, 21, 19, 5_000, 1, 300]) {
+        let change = |bytes: &mut [u8]| bytes[..value_len].fill(number);
+        let patch = Patch { version: version(number.into()), value_len, apply: &change };
+        if store.patch(token_of(b"k"), b"k", patch, START).is_some() {
+            (value, last) = (vec![number; value_len], patch.version);
+        }
+        let expected =
+            Record { value: &value, value_type: ValueType::Hash, version: last, expires_at };
+        assert_eq!(get(&mut *store, b"k", START), Lookup::Found(expected));
+    }
+}
+
+fn written_value_is_found_with_its_version(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     for (key, value) in [(&b"a"[..], &b"1"[..]), (b"", b""), (&[0; 500], &[0xff; 100_000])] {
         assert_eq!(get(&mut *store, key, START), Lookup::Absent);
@@ -303,8 +272,7 @@ pub fn written_value_is_found_with_its_version(open: Open<'_>) {
     assert_eq!((store.stats().hit_count, store.stats().key_count), (0, 3));
 }
 
-/// The higher version wins, regardless of arrival order.
-pub fn higher_version_wins(open: Open<'_>) {
+fn higher_version_wins(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         assert_eq!(apply(&mut *store, &set(b"k", b"second", 2), START), WON_NEW);
@@ -312,18 +280,14 @@ pub fn higher_version_wins(open: Open<'_>) {
         assert_eq!(apply(&mut *store, &set(b"k", b"other", 2), START), Applied::Superseded);
         assert_eq!(apply(&mut *store, &delete(b"k", 2), START), Applied::Superseded);
         assert_eq!(value_of(&mut *store, b"k", START).as_deref(), Some(&b"second"[..]));
-        let tie = Mutation {
-            version: Version { node: NodeId(2), ..version(2) },
-            ..set(b"k", b"larger node", 2)
-        };
+        let mut tie = set(b"k", b"larger node", 2);
+        tie.version.node = NodeId(2);
         assert_eq!(apply(&mut *store, &tie, START), WON_OVER);
         assert_eq!(value_of(&mut *store, b"k", START).as_deref(), Some(&b"larger node"[..]));
     }
 }
 
-/// When tombstones are kept, the same mutations produce the same records regardless of order and
-/// repetition.
-pub fn mutations_converge_in_any_order_and_repetition(open: Open<'_>) {
+fn mutations_converge_in_any_order_and_repetition(open: Open<'_>) {
     let keys: Vec<Vec<u8>> = (0..20).map(key).collect();
     let mutations: Vec<Mutation<'_>> = (1..=200_u64)
         .map(|number| {
@@ -340,11 +304,8 @@ pub fn mutations_converge_in_any_order_and_repetition(open: Open<'_>) {
         for index in 0..mutations.len() * repeat {
             // A step coprime to 200 visits all mutations.
             let mutation = &mutations[index * step % mutations.len()];
-            apply(
-                &mut *store,
-                mutation,
-                START + Duration::from_millis((index / repeat) as u64 / 2),
-            );
+            let now = START + Duration::from_millis((index / repeat) as u64 / 2);
+            apply(&mut *store, mutation, now);
         }
         scan_all(&mut *store, 10, START + Duration::from_millis(150))
     };
@@ -355,8 +316,7 @@ pub fn mutations_converge_in_any_order_and_repetition(open: Open<'_>) {
     }
 }
 
-/// A deleted key is absent, and an older write does not resurrect it.
-pub fn deleted_key_stays_absent(open: Open<'_>) {
+fn deleted_key_stays_absent(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         apply(&mut *store, &set(b"k", b"v", 5), START);
@@ -376,7 +336,7 @@ pub fn deleted_key_stays_absent(open: Open<'_>) {
 }
 
 /// Without tombstones, a mutation at or below the highest removed version does not create a record.
-pub fn dropped_record_is_not_resurrected(open: Open<'_>) {
+fn dropped_record_is_not_resurrected(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     let soon = START + Duration::from_secs(1);
     apply(&mut *store, &Mutation { expires_at: Some(soon), ..set(b"k", b"v", 5) }, START);
@@ -387,7 +347,7 @@ pub fn dropped_record_is_not_resurrected(open: Open<'_>) {
 }
 
 /// Every method treats a record as expired from the exact millisecond of its expiry.
-pub fn record_is_absent_once_expired(open: Open<'_>) {
+fn record_is_absent_once_expired(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         let expires_at = START + Duration::from_millis(1_500);
@@ -397,13 +357,7 @@ pub fn record_is_absent_once_expired(open: Open<'_>) {
         apply(&mut *store, &expiring, START);
         assert_eq!(store.stats().expiring_key_count, 1);
         assert_eq!(store.stats().expiry_sum_ms, u128::from(expires_at.as_millis()));
-        let record = Record {
-            value: b"v",
-            version: version(1),
-            expires_at: Some(expires_at),
-            value_type: ValueType::String,
-        };
-        assert_eq!(store.get(token, b"k", before), Lookup::Found(record));
+        assert_eq!(store.get(token, b"k", before).record(), Ok(Record::of(&expiring)));
         assert_eq!(store.peek(token, b"k", expires_at), Lookup::Absent);
         assert!(scan_all(&mut *store, 10, expires_at).is_empty());
         assert!(random_key(&mut *store, expires_at).is_none());
@@ -421,9 +375,7 @@ pub fn record_is_absent_once_expired(open: Open<'_>) {
     }
 }
 
-/// Expired records are reclaimed without being read, and each call examines a bounded number of
-/// slots.
-pub fn expired_records_are_reclaimed_without_reads(open: Open<'_>) {
+fn expired_records_are_reclaimed_without_reads(open: Open<'_>) {
     const KEY_COUNT: u64 = 5_000;
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
@@ -452,7 +404,7 @@ pub fn expired_records_are_reclaimed_without_reads(open: Open<'_>) {
 }
 
 /// An already expired mutation is applied like any other, and leaves no visible value.
-pub fn already_expired_mutation_deletes(open: Open<'_>) {
+fn already_expired_mutation_deletes(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         apply(&mut *store, &set(b"k", b"v", 1), START);
@@ -465,8 +417,7 @@ pub fn already_expired_mutation_deletes(open: Open<'_>) {
     }
 }
 
-/// A scan visits every record once, in token order, with any budget.
-pub fn scan_visits_records_once_in_token_order(open: Open<'_>) {
+fn scan_visits_records_once_in_token_order(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     let mut expected = BTreeMap::new();
     assert!(scan_all(&mut *store, 10, START).is_empty());
@@ -483,7 +434,7 @@ pub fn scan_visits_records_once_in_token_order(open: Open<'_>) {
 }
 
 /// A record that exists throughout a scan is visited once, despite concurrent inserts and deletes.
-pub fn scan_finds_stable_keys_during_writes(open: Open<'_>) {
+fn scan_finds_stable_keys_during_writes(open: Open<'_>) {
     const STABLE_COUNT: u64 = 2_000;
     let mut store = open(&options(Tombstones::Drop));
     for number in 0..STABLE_COUNT {
@@ -499,8 +450,8 @@ pub fn scan_finds_stable_keys_during_writes(open: Open<'_>) {
         // Alternate between phases of growth and shrinkage.
         for _ in 0..60 {
             number += 1;
-            let (is_growing, old_number) =
-                ((number / 4_000).is_multiple_of(2), number.saturating_sub(4_000));
+            let is_growing = (number / 4_000).is_multiple_of(2);
+            let old_number = number.saturating_sub(4_000);
             if is_growing {
                 apply(&mut *store, &set(&key(number), b"v", number), START);
             } else if old_number > STABLE_COUNT {
@@ -515,7 +466,7 @@ pub fn scan_finds_stable_keys_during_writes(open: Open<'_>) {
 }
 
 /// The stores of adjacent shards each scan only their own keys, and together cover all keys.
-pub fn shard_scan_stays_in_its_range(open: Open<'_>) {
+fn shard_scan_stays_in_its_range(open: Open<'_>) {
     const SHARD_COUNT: u16 = 3;
     let mut all = Vec::new();
     for index in 0..SHARD_COUNT {
@@ -535,8 +486,7 @@ pub fn shard_scan_stays_in_its_range(open: Open<'_>) {
     assert!(all.is_sorted());
 }
 
-/// Clearing permanently removes the older records and keeps the newer ones.
-pub fn clear_removes_only_older_records(open: Open<'_>) {
+fn clear_removes_only_older_records(open: Open<'_>) {
     for tombstones in [Tombstones::Drop, Tombstones::Keep] {
         let mut store = open(&options(tombstones));
         for number in 1..=3_000 {
@@ -567,7 +517,7 @@ pub fn clear_removes_only_older_records(open: Open<'_>) {
 }
 
 /// An admitted batch is applied in full; a rejected batch changes nothing.
-pub fn batch_is_applied_atomically(open: Open<'_>) {
+fn batch_is_applied_atomically(open: Open<'_>) {
     const LIMIT: u64 = 64 << 10;
     let options = Options { memory_bytes_max: Some(LIMIT), ..options(Tombstones::Drop) };
     let mut store = open(&options);
@@ -608,7 +558,7 @@ fn admit(store: &mut dyn Storage, mutations: &[(Token, Mutation<'_>)]) -> Result
 
 /// A write that exceeds the memory limit is rejected and leaves its key unchanged, while a write
 /// that needs no additional memory succeeds. A store that needs no memory per key also passes.
-pub fn write_over_memory_limit_changes_nothing(open: Open<'_>) {
+fn write_over_memory_limit_changes_nothing(open: Open<'_>) {
     const LIMIT: u64 = 64 << 10;
     let options = Options { memory_bytes_max: Some(LIMIT), ..options(Tombstones::Drop) };
     let mut store = open(&options);
@@ -645,8 +595,7 @@ pub fn write_over_memory_limit_changes_nothing(open: Open<'_>) {
     assert_eq!(store.apply(token, &set(&first, &[2; 60_000], 5), START), Ok(WON_NEW));
 }
 
-/// A record whose key exceeds the length limit is rejected.
-pub fn oversized_record_is_rejected(open: Open<'_>) {
+fn oversized_record_is_rejected(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Drop));
     let largest = vec![1; 1 << 16];
     assert_eq!(apply(&mut *store, &set(&largest, b"v", 1), START), WON_NEW);
@@ -657,8 +606,7 @@ pub fn oversized_record_is_rejected(open: Open<'_>) {
     assert_eq!(store.stats().key_count, 1);
 }
 
-/// The statistics match a scan, and memory use is at least the payload size.
-pub fn statistics_match_a_scan(open: Open<'_>) {
+fn statistics_match_a_scan(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     for number in 1..=5_000 {
         let key = key(number * 31 % 700);
@@ -676,8 +624,7 @@ pub fn statistics_match_a_scan(open: Open<'_>) {
     assert!(store.log_stats().is_some() || stats.memory_bytes > stats.payload_bytes);
 }
 
-/// Random records are live, and differ between calls.
-pub fn random_records_are_live_and_varied(open: Open<'_>) {
+fn random_records_are_live_and_varied(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     assert!(random_key(&mut *store, START).is_none());
     for number in 0..1_000 {

@@ -2,7 +2,7 @@
 
 use super::{
     Duration, KeyRange, Mutation, Open, START, Step, Storage, Tombstones, WallTime, apply, delete,
-    key, options, set, version, wait_for,
+    key, options, retry, set, version,
 };
 
 pub(super) fn check(open: Open<'_>) {
@@ -12,43 +12,27 @@ pub(super) fn check(open: Open<'_>) {
     longest_keys_are_in_order(open);
 }
 
-/// Runs one step of a range scan. Returns `None` if the store does not maintain key order.
-#[expect(clippy::type_complexity, reason = "the keys and the resume position")]
-fn step(
-    store: &mut dyn Storage,
-    range: &KeyRange,
-    budget: usize,
-    now: WallTime,
-) -> Option<(Vec<Vec<u8>>, Option<Vec<u8>>)> {
-    let mut tickets = Vec::new();
-    loop {
-        let mut keys = Vec::new();
-        match store.walk_range(range, budget, now, &mut |key| keys.push(key.to_vec()))? {
-            Step::Done(next) => {
-                tickets.into_iter().for_each(|ticket| store.release(ticket));
-                return Some((keys, next));
-            }
-            Step::Loading(ticket) => {
-                assert!(keys.is_empty(), "a step that waits visits nothing");
-                wait_for(store, ticket);
-                tickets.push(ticket);
-            }
-        }
-    }
-}
-
-/// Returns all keys of a range, calling `after_step` after each step.
+/// Returns all keys of a range, or `None` if the store does not maintain key order. Between steps,
+/// calls `after_step` with the key at which the scan resumes.
 fn scan_range(
     store: &mut dyn Storage,
     range: &KeyRange,
     now: WallTime,
     mut after_step: impl FnMut(&mut dyn Storage, &[u8]),
 ) -> Option<Vec<Vec<u8>>> {
-    let (mut range, mut all) = (range.clone(), Vec::new());
+    const BUDGET: usize = 7;
+    let (mut range, mut keys) = (range.clone(), Vec::new());
     loop {
-        let (keys, next) = step(store, &range, 7, now)?;
-        all.extend(keys);
-        let Some(next) = next else { return Some(all) };
+        let visited = keys.len();
+        let next = retry(store, |store| {
+            assert_eq!(keys.len(), visited, "a step that waits visits nothing");
+            match store.walk_range(&range, BUDGET, now, &mut |key| keys.push(key.to_vec())) {
+                Some(Step::Loading(ticket)) => Step::Loading(ticket),
+                Some(Step::Done(next)) => Step::Done(Some(next)),
+                None => Step::Done(None),
+            }
+        })?;
+        let Some(next) = next else { return Some(keys) };
         assert!(next > range.first, "each step makes progress");
         after_step(store, &next);
         range.first = next;

@@ -6,8 +6,8 @@ use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::{Mutation, NodeId, Token, Version, WallTime};
 
 use super::{
-    Open, START, WON_NEW, WON_OVER, apply, collect, delete, get, key, options, set, token_of,
-    try_apply, version, wait_for, wait_until_durable,
+    Open, START, WON_NEW, WON_OVER, apply, collect, delete, get, key, options, retry, set,
+    token_of, try_apply, version, wait_for, wait_until_durable,
 };
 use crate::backend::{
     Accepted, Applied, Error, Eviction, Lookup, Options, Record, Step, Storage, Tombstones,
@@ -28,31 +28,30 @@ pub(super) fn check(open: Open<'_>) {
     scan_yields_large_values_once(open);
 }
 
+const KEY_COUNT: u64 = 1_000;
+
 /// The accepted record of a key: version, value and expiry.
 type AcceptedState = Option<(Version, Option<Vec<u8>>, Option<WallTime>)>;
 
 fn accepted_of(store: &mut dyn Storage, key: &[u8]) -> AcceptedState {
     let token = token_of(key);
-    let mut tickets = Vec::new();
-    let state = loop {
-        let on_disk = match store.accepted(token, key) {
-            Accepted::Nothing => break None,
-            Accepted::Deleted(version) => break Some((version, None, None)),
-            Accepted::Ended(version, expires_at) => break Some((version, None, Some(expires_at))),
+    let mut on_disk = None;
+    retry(store, |store| {
+        let accepted = store.accepted(token, key);
+        assert!(on_disk.is_none_or(|version| accepted.version() == Ok(version)));
+        Step::Done(match accepted {
+            Accepted::Nothing => None,
+            Accepted::Deleted(version) => Some((version, None, None)),
+            Accepted::Ended(version, expires_at) => Some((version, None, Some(expires_at))),
             Accepted::Value(Record { value, version, expires_at, .. }) => {
-                break Some((version, Some(value.to_vec()), expires_at));
+                Some((version, Some(value.to_vec()), expires_at))
             }
-            Accepted::OnDisk(version) => Some(version),
-            Accepted::Unknown => None,
-        };
-        let ticket = store.load(token, key);
-        wait_for(store, ticket);
-        tickets.push(ticket);
-        let loaded = store.accepted(token, key).version();
-        assert!(on_disk.is_none_or(|on_disk| loaded == Ok(on_disk)));
-    };
-    tickets.into_iter().for_each(|ticket| store.release(ticket));
-    state
+            Accepted::OnDisk(_) | Accepted::Unknown => {
+                on_disk = accepted.version().ok();
+                return Step::Loading(store.load(token, key));
+            }
+        })
+    })
 }
 
 /// Passes all accepted records of a store to `visit`, in steps of `budget`.
@@ -60,36 +59,20 @@ fn scan_accepted(store: &mut dyn Storage, budget: usize, visit: &mut dyn FnMut(&
     let mut from = Some(Token::MIN);
     let mut last_visited = None;
     while let Some(token) = from {
-        let mut tickets = Vec::new();
-        let next = loop {
-            let mut check_order = |mutation: &Mutation<'_>| {
-                let position = (token_of(mutation.key), mutation.key.to_vec());
-                assert!(position.0 >= token);
-                assert!(
-                    last_visited.as_ref().is_none_or(|last| *last < position),
-                    "in order, once"
-                );
-                last_visited = Some(position);
-                visit(mutation);
-            };
-            match store.walk_accepted(token, budget, &mut |_, _| true, &mut check_order) {
-                Step::Done(next) => break next,
-                Step::Loading(ticket) => {
-                    wait_for(store, ticket);
-                    tickets.push(ticket);
-                }
-            }
+        let mut check = |mutation: &Mutation<'_>| {
+            let position = (token_of(mutation.key), mutation.key.to_vec());
+            assert!(position.0 >= token);
+            assert!(last_visited.as_ref() < Some(&position), "keys are strictly ascending");
+            last_visited = Some(position);
+            visit(mutation);
         };
-        tickets.into_iter().for_each(|ticket| store.release(ticket));
-        assert!(next.is_none_or(|next| next > token), "a scan makes progress");
-        from = next;
+        from = retry(store, |it| it.walk_accepted(token, budget, &mut |_, _| true, &mut check));
+        assert!(from.is_none_or(|next| next > token), "a scan makes progress");
     }
 }
 
-/// A version scan yields the same tokens and versions as a mutation scan, and only the selected
-/// records are read.
-fn version_scan_matches_mutation_scan(open: Open<'_>) {
-    const KEY_COUNT: u64 = 1_000;
+/// Opens a store with [`KEY_COUNT`] keys, of which the first quarter is deleted.
+fn partly_deleted(open: Open<'_>) -> Box<dyn Storage> {
     let mut store = open(&options(Tombstones::Keep));
     for number in 0..KEY_COUNT {
         apply(&mut *store, &set(&key(number), &[7; 100], number + 1), START);
@@ -97,37 +80,44 @@ fn version_scan_matches_mutation_scan(open: Open<'_>) {
     for number in 0..KEY_COUNT / 4 {
         apply(&mut *store, &delete(&key(number), KEY_COUNT + number + 1), START);
     }
+    store
+}
+
+/// Opens a store with the keys `value`, `deleted` and `expired`, all at version 5.
+fn with_each_record_kind(open: Open<'_>, expires_at: WallTime) -> Box<dyn Storage> {
+    let mut store = open(&options(Tombstones::Keep));
+    apply(&mut *store, &set(b"value", b"v", 5), START);
+    apply(&mut *store, &delete(b"deleted", 5), START);
+    apply(&mut *store, &set(b"expired", b"v", 5).with_expiry(Some(expires_at)), START);
+    store
+}
+
+fn version_scan_matches_mutation_scan(open: Open<'_>) {
+    let mut store = partly_deleted(open);
     let mut accepted = Vec::new();
     scan_accepted(&mut *store, 64, &mut |it| accepted.push((token_of(it.key), it.version)));
-    let (mut versions, mut from) = (Vec::new(), Some(Token::MIN));
-    while let Some(token) = from {
-        from = store.walk_versions(
-            Stretch { first: token, last: Token::MAX },
-            100,
-            &mut |token, version| {
-                versions.push((token, version));
-            },
-        );
-        assert!(from.is_none_or(|next| next > token), "a scan makes progress");
-    }
+    let scan = |first: Token, last: Token, budget: usize| {
+        let (mut versions, mut from) = (Vec::new(), Some(first));
+        while let Some(first) = from {
+            let mut visit = |token: Token, version: Version| versions.push((token, version));
+            from = store.walk_versions(Stretch { first, last }, budget, &mut visit);
+            assert!(from.is_none_or(|next| next > first && next <= last), "a scan makes progress");
+        }
+        versions
+    };
+    let versions = scan(Token::MIN, Token::MAX, 100);
     assert_eq!(versions.len() as u64, KEY_COUNT);
     assert_eq!(versions, accepted);
     // The scan stops at the last token of the range.
-    let (first, last) = (versions[100].0, versions[700].0);
-    let (mut in_range, mut from) = (Vec::new(), Some(first));
-    while let Some(token) = from {
-        let collect_version = &mut |token, version| in_range.push((token, version));
-        from = store.walk_versions(Stretch { first: token, last }, 64, collect_version);
-        assert!(from.is_none_or(|next| next > token && next <= last));
-    }
-    assert_eq!(in_range, versions[100..=700]);
+    assert_eq!(scan(versions[100].0, versions[700].0, 64), versions[100..=700]);
 
+    // Only the records that pass the filter are visited.
     let mut is_new = |_: Token, found: Version| found > version(KEY_COUNT);
     let mut visited_count = 0;
     let mut from = Some(Token::MIN);
     while let Some(token) = from {
-        let mut check = |it: &Mutation<'_>| {
-            assert!(it.version > version(KEY_COUNT));
+        let mut check = |mutation: &Mutation<'_>| {
+            assert!(mutation.version > version(KEY_COUNT));
             visited_count += 1;
         };
         match store.walk_accepted(token, 100, &mut is_new, &mut check) {
@@ -138,17 +128,9 @@ fn version_scan_matches_mutation_scan(open: Open<'_>) {
     assert_eq!(visited_count, KEY_COUNT / 4);
 }
 
-/// Purged token ranges, which have moved to other nodes, use no memory and can be written again
-/// later.
+/// A purged token range uses no memory and can be written again later.
 fn purged_range_leaves_no_trace(open: Open<'_>) {
-    const KEY_COUNT: u64 = 1_000;
-    let mut store = open(&options(Tombstones::Keep));
-    for number in 0..KEY_COUNT {
-        apply(&mut *store, &set(&key(number), &[7; 100], number + 1), START);
-    }
-    for number in 0..KEY_COUNT / 4 {
-        apply(&mut *store, &delete(&key(number), KEY_COUNT + number + 1), START);
-    }
+    let mut store = partly_deleted(open);
     let (first, last) = (Token(1 << 62), Token(3 << 62));
     let mut from = Some(first);
     while let Some(at) = from {
@@ -166,7 +148,7 @@ fn purged_range_leaves_no_trace(open: Open<'_>) {
     assert_eq!(stats.key_count + stats.tombstone_count, remaining);
     // If the range moves back, the node receives all of its records again.
     for number in 0..KEY_COUNT {
-        apply_or_superseded(&mut *store, &set(&key(number), b"again", number + 1));
+        apply(&mut *store, &set(&key(number), b"again", number + 1), START);
     }
     let stats = store.stats();
     assert_eq!(stats.key_count + stats.tombstone_count, KEY_COUNT);
@@ -178,9 +160,7 @@ fn tombstones_are_purged_up_to_a_version(open: Open<'_>) {
     let deadline = START + Duration::from_secs(1);
     for number in 0..400 {
         let expires_at = (number % 2 == 0).then_some(deadline);
-        let name = key(number);
-        let value = Mutation { expires_at, ..set(&name, b"value", number + 1) };
-        apply(&mut *store, &value, START);
+        apply(&mut *store, &set(&key(number), b"value", number + 1).with_expiry(expires_at), START);
     }
     for number in 300..400 {
         apply(&mut *store, &delete(&key(number), number + 1_000), START);
@@ -202,13 +182,7 @@ fn tombstones_are_purged_up_to_a_version(open: Open<'_>) {
     assert_eq!((store.stats().key_count, store.stats().tombstone_count), (150, 49));
 }
 
-fn apply_or_superseded(store: &mut dyn Storage, mutation: &Mutation<'_>) {
-    let applied = try_apply(store, mutation, START);
-    assert!(matches!(applied, Ok(Applied::Won { .. } | Applied::Superseded)), "{applied:?}");
-}
-
-/// Accepted records, including tombstones, are returned with their versions and do not count as
-/// lookups.
+/// Reading an accepted record does not count as a lookup.
 fn accepted_records_include_tombstones(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     let expires_at = START + Duration::from_secs(1);
@@ -217,15 +191,11 @@ fn accepted_records_include_tombstones(open: Open<'_>) {
     let expiring = Some((version(1), Some(b"v".to_vec()), Some(expires_at)));
     assert_eq!(accepted_of(&mut *store, b"k"), expiring);
     assert_eq!(get(&mut *store, b"k", expires_at), Lookup::Absent);
-    assert_eq!(
-        accepted_of(&mut *store, b"k"),
-        expiring,
-        "regardless of which reader finds it expired"
-    );
+    assert_eq!(accepted_of(&mut *store, b"k"), expiring, "a read does not reclaim it");
     let late = Mutation { expires_at: Some(START), ..set(b"late", b"v", 1) };
     apply(&mut *store, &late, expires_at);
     let late = Some((version(1), Some(b"v".to_vec()), Some(START)));
-    assert_eq!(accepted_of(&mut *store, b"late"), late, "whenever it comes");
+    assert_eq!(accepted_of(&mut *store, b"late"), late, "stored although expired on arrival");
     apply(&mut *store, &delete(b"k", 2), START);
     assert_eq!(store.accepted(token_of(b"k"), b"k"), Accepted::Deleted(version(2)));
     apply(&mut *store, &delete(b"never written", 3), START);
@@ -251,8 +221,7 @@ fn freed_value_keeps_version_and_expiry(open: Open<'_>) {
     let expires_at = START + Duration::from_secs(1);
     for number in 0..KEY_COUNT {
         let key = key(number);
-        let expiring =
-            Mutation { expires_at: Some(expires_at), ..set(&key, &[7; 500], number + 1) };
+        let expiring = set(&key, &[7; 500], number + 1).with_expiry(Some(expires_at));
         apply(&mut *store, &expiring, START);
     }
     let previous = store.stats();
@@ -263,10 +232,7 @@ fn freed_value_keeps_version_and_expiry(open: Open<'_>) {
             assert_eq!(accepted_of(&mut *store, &key(number)), expected);
         }
         wait_until_durable(&mut *store);
-        let mut collected = 0;
-        for _ in 0..1_000 {
-            collected += store.collect_expired(100, expires_at);
-        }
+        let collected: usize = (0..1_000).map(|_| store.collect_expired(100, expires_at)).sum();
         assert_eq!(collected as u64, if is_collected { 0 } else { KEY_COUNT });
     }
     let stats = store.stats();
@@ -287,15 +253,9 @@ fn freed_value_keeps_version_and_expiry(open: Open<'_>) {
     assert_eq!(accepted_of(&mut *other, &key(7)), Some((version(9), Some(b"new".to_vec()), None)));
 }
 
-/// A mutation with an already stored version is superseded, whether the record is a value, a
-/// tombstone or expired.
 fn duplicate_version_is_superseded(open: Open<'_>) {
-    let mut store = open(&options(Tombstones::Keep));
     let expires_at = START + Duration::from_secs(1);
-    apply(&mut *store, &set(b"value", b"v", 5), START);
-    apply(&mut *store, &delete(b"deleted", 5), START);
-    let expiring = Mutation { expires_at: Some(expires_at), ..set(b"expired", b"v", 5) };
-    apply(&mut *store, &expiring, START);
+    let mut store = with_each_record_kind(open, expires_at);
     for key in [&b"value"[..], b"deleted", b"expired"] {
         let previous = accepted_of(&mut *store, key);
         for mutation in [set(key, b"other", 5), delete(key, 5), set(key, b"older", 4)] {
@@ -308,14 +268,9 @@ fn duplicate_version_is_superseded(open: Open<'_>) {
     }
 }
 
-/// A write that `apply` rejects does not change the key.
 fn rejected_write_keeps_accepted_record(open: Open<'_>) {
-    let mut store = open(&options(Tombstones::Keep));
     let expires_at = START + Duration::from_secs(1);
-    apply(&mut *store, &set(b"value", b"v", 5), START);
-    apply(&mut *store, &delete(b"deleted", 5), START);
-    let expiring = Mutation { expires_at: Some(expires_at), ..set(b"expired", b"v", 5) };
-    apply(&mut *store, &expiring, START);
+    let mut store = with_each_record_kind(open, expires_at);
     let keys = [&b"value"[..], b"deleted", b"expired", b"unknown"];
     let previous = keys.map(|key| accepted_of(&mut *store, key));
     store.set_memory_limit(Some(1), Eviction::Refuse);
@@ -326,9 +281,7 @@ fn rejected_write_keeps_accepted_record(open: Open<'_>) {
         assert_eq!(accepted_of(&mut *store, key), previous);
     }
     match try_apply(&mut *store, &set(b"unknown", b"v", 6), expires_at) {
-        Err(Error::OutOfMemory { .. }) => {
-            assert_eq!(accepted_of(&mut *store, b"unknown"), None);
-        }
+        Err(Error::OutOfMemory { .. }) => assert_eq!(accepted_of(&mut *store, b"unknown"), None),
         // The store needs no memory for a key.
         applied => assert_eq!(applied, Ok(WON_NEW)),
     }
@@ -362,7 +315,6 @@ fn clearing_sets_the_floor(open: Open<'_>) {
     assert_eq!(store.floor(), version(90));
 }
 
-/// The statistics track the creation and removal of tombstones.
 fn tombstones_are_counted(open: Open<'_>) {
     let mut store = open(&options(Tombstones::Keep));
     let count = |store: &mut dyn Storage| {
@@ -408,7 +360,6 @@ fn promise_never_decreases(open: Open<'_>) {
 
 /// Applying the output of a scan to another store produces the same accepted records for all keys.
 fn scan_output_reproduces_the_store(open: Open<'_>) {
-    const KEY_COUNT: u64 = 1_000;
     let mut store = open(&options(Tombstones::Keep));
     for number in 1..=3_000_u64 {
         let key = key(number * 7 % KEY_COUNT);
@@ -437,7 +388,6 @@ fn scan_output_reproduces_the_store(open: Open<'_>) {
     }
 }
 
-/// A scan yields each record once and in full, however large the values are.
 fn scan_yields_large_values_once(open: Open<'_>) {
     const KEY_COUNT: u64 = 80;
     let mut store = open(&options(Tombstones::Keep));

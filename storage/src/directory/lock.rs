@@ -15,12 +15,8 @@ use crate::disk::is_out_of_space;
 pub(super) struct Lock(File);
 
 impl Lock {
-    /// Locks an existing directory, and writes the process id into the lock file.
-    ///
-    /// # Errors
-    ///
-    /// [`DirectoryError::Locked`] when another process, or another part of this one, holds the
-    /// lock; [`DirectoryError::Io`].
+    /// Locks an existing directory, and writes the process id into the lock file. Fails with
+    /// [`DirectoryError::Locked`] if the lock is held, even by this process.
     pub(super) fn take(directory: &Path) -> Result<Self, DirectoryError> {
         let path = directory.join(LOCK);
         let file =

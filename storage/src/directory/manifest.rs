@@ -19,7 +19,7 @@
 //! A later version of GridKV may write different fields. It must keep `format` and the checksum
 //! line, so that this version can distinguish a newer format from corruption.
 
-use std::fmt::{self, Write};
+use std::fmt;
 use std::path::Path;
 
 use gridkv_cluster::{ShardRange, TokenKey};
@@ -53,10 +53,9 @@ pub(super) struct Manifest {
 pub(super) struct Secret(pub(super) [u8; TokenKey::BYTES]);
 
 /// A `u64` serialized as 16 hexadecimal digits, because TOML integers are signed.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Hex(pub(super) u64);
 
-/// The reason why a manifest failed to parse.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ManifestError {
     /// The manifest has an unsupported format version.
@@ -83,59 +82,51 @@ impl Manifest {
             // TOML integers have 63 bits of magnitude, which is enough for a timestamp.
             created_ms: created_ms.min(i64::MAX.unsigned_abs()),
         };
-        assert_eq!(manifest.violation(), None);
+        assert_eq!(manifest.validate(), Ok(()));
         manifest
     }
 
-    /// Returns the same settings with a different token secret.
     pub(super) fn with_token_secret(&self, secret: [u8; TokenKey::BYTES]) -> Self {
         Self { token_secret: Secret(secret), ..self.clone() }
     }
 
     /// Serializes the manifest, including its checksum line.
     pub(super) fn to_text(&self) -> String {
-        seal(toml::to_string(self).expect("the manifest is representable in TOML"))
+        sealed(self)
     }
 
-    /// Parses a manifest file.
     pub(super) fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         let manifest: Self = unseal(bytes, FORMAT)?;
-        manifest
-            .violation()
-            .map_or(Ok(manifest), |violation| Err(ManifestError::Damage(violation.to_owned())))
+        manifest.validate().map_err(|reason| ManifestError::Damage(reason.to_owned()))?;
+        Ok(manifest)
     }
 
-    /// Returns a description of the first invalid field, or `None` if all fields are valid.
-    fn violation(&self) -> Option<&'static str> {
-        let is_valid_id =
-            self.id.len() == ID_DIGITS && self.id.bytes().all(|it| it.is_ascii_hexdigit());
-        match () {
-            () if self.shards == 0 => Some("it has no shards"),
-            () if self.shards > ShardRange::COUNT_MAX => Some("it has more shards than slots"),
-            () if !is_segment_size(self.segment_bytes as usize) => {
-                Some("its segment size is invalid")
-            }
-            () if !is_valid_id => Some("its id is invalid"),
-            () => None,
+    fn validate(&self) -> Result<(), &'static str> {
+        if self.shards == 0 {
+            Err("it has no shards")
+        } else if self.shards > ShardRange::COUNT_MAX {
+            Err("it has more shards than slots")
+        } else if !is_segment_size(self.segment_bytes as usize) {
+            Err("its segment size is invalid")
+        } else if self.id.len() != ID_DIGITS || !self.id.bytes().all(|it| it.is_ascii_hexdigit()) {
+            Err("its id is invalid")
+        } else {
+            Ok(())
         }
     }
 }
 
 /// Appends the checksum line.
-pub(super) fn seal(mut text: String) -> String {
-    let checksum = xxh3_64(text.as_bytes());
-    writeln!(text, "{CHECKSUM_PREFIX}{checksum:016x}").expect("writing to a string cannot fail");
-    text
+pub(super) fn seal(body: &str) -> String {
+    format!("{body}{CHECKSUM_PREFIX}{:016x}\n", xxh3_64(body.as_bytes()))
 }
 
 /// Verifies the checksum and the format version of a file, and then parses it.
 pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, ManifestError> {
     let damage = |reason: &str| ManifestError::Damage(reason.to_owned());
     let text = std::str::from_utf8(bytes).map_err(|_| damage("it is not valid UTF-8"))?;
-    let (body, last) = match text.rfind(CHECKSUM_PREFIX) {
-        Some(at) => (&text[..at], &text[at + CHECKSUM_PREFIX.len()..]),
-        None => return Err(damage("its checksum line is missing")),
-    };
+    let (body, last) =
+        text.rsplit_once(CHECKSUM_PREFIX).ok_or_else(|| damage("its checksum line is missing"))?;
     let checksum = last.strip_suffix('\n').filter(|digits| digits.len() == CHECKSUM_DIGITS);
     let checksum = checksum.and_then(|digits| u64::from_str_radix(digits, 16).ok());
     let checksum = checksum.ok_or_else(|| damage("its checksum line is truncated"))?;
@@ -158,7 +149,7 @@ pub(super) fn unseal<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T
 /// Panics if the value is not representable in TOML.
 #[must_use]
 pub fn sealed(value: &impl Serialize) -> String {
-    seal(toml::to_string(value).expect("the value is representable in TOML"))
+    seal(&toml::to_string(value).expect("the value is representable in TOML"))
 }
 
 /// Parses text produced by [`sealed`].
@@ -168,7 +159,7 @@ pub fn sealed(value: &impl Serialize) -> String {
 /// Returns a description of the problem if the bytes are corrupt or have a different format
 /// version.
 pub fn read_sealed<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, String> {
-    unseal(bytes, format).map_err(|violation| match violation {
+    unseal(bytes, format).map_err(|error| match error {
         ManifestError::Format(found) => {
             format!("it has format {found}, but this version reads format {format}")
         }
@@ -177,7 +168,6 @@ pub fn read_sealed<T: DeserializeOwned>(bytes: &[u8], format: u64) -> Result<T, 
 }
 
 impl ManifestError {
-    /// Converts this into the error for the file `name` in `directory`.
     pub(super) fn of(self, directory: &Path, name: &Path) -> DirectoryError {
         match self {
             Self::Format(found) => DirectoryError::Format { path: directory.to_owned(), found },
@@ -209,13 +199,6 @@ impl<'de> Deserialize<'de> for Secret {
     }
 }
 
-impl fmt::Debug for Hex {
-    /// Omits the value from debug output.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Hex(..)")
-    }
-}
-
 impl Serialize for Hex {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&format_args!("{:016x}", self.0))
@@ -240,15 +223,10 @@ mod tests {
         Manifest::new(&new, "00112233445566778899aabbccddeeff".to_owned(), 1_795_305_600_000)
     }
 
-    /// Returns a manifest with the given body and a correct checksum.
-    fn sealed(body: &str) -> String {
-        format!("{body}{CHECKSUM_PREFIX}{:016x}\n", xxh3_64(body.as_bytes()))
-    }
-
     fn damage(text: &str) -> String {
         match Manifest::parse(text.as_bytes()) {
             Err(ManifestError::Damage(reason)) => reason,
-            other => panic!("damage, not {other:?}"),
+            other => panic!("expected corruption, got {other:?}"),
         }
     }
 
@@ -279,7 +257,7 @@ mod tests {
 
     #[test]
     fn newer_format_is_not_reported_as_damage() {
-        let text = sealed("format = 7\nshards = { count = 3 }\n");
+        let text = seal("format = 7\nshards = { count = 3 }\n");
         assert_eq!(Manifest::parse(text.as_bytes()), Err(ManifestError::Format(7)));
     }
 
@@ -288,7 +266,7 @@ mod tests {
     fn invalid_manifest_lines_are_damage() {
         let text = manifest().to_text();
         let (body, _) = text.split_once(CHECKSUM_PREFIX).unwrap();
-        assert_eq!(Manifest::parse(sealed(body).as_bytes()), Ok(manifest()));
+        assert_eq!(Manifest::parse(seal(body).as_bytes()), Ok(manifest()));
         for (from, to, reason) in [
             ("shards = 8\n", "", "missing field `shards`"),
             ("shards = 8\n", "shards = 0\n", "it has no shards"),
@@ -303,7 +281,7 @@ mod tests {
             ("format = 2\n", "format = \n", ""),
             ("format = 2\n", "", "missing field `format`"),
         ] {
-            let reason_found = damage(&sealed(&body.replacen(from, to, 1)));
+            let reason_found = damage(&seal(&body.replacen(from, to, 1)));
             assert!(reason_found.contains(reason), "{reason_found}");
             assert!(!reason_found.contains('\n'), "{reason_found}");
         }

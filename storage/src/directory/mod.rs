@@ -108,9 +108,7 @@ pub struct Directory {
 #[non_exhaustive]
 pub enum DirectoryError {
     /// Another process uses the directory.
-    #[error(
-        "{} is {}, or use another directory", path.display(), describe_lock_holder(*process)
-    )]
+    #[error("{path} is {}, or use another directory", describe_lock_holder(*process))]
     Locked {
         /// Path of the directory.
         path: PathBuf,
@@ -120,7 +118,8 @@ pub enum DirectoryError {
     /// The directory was created by another version of GridKV, in a format that this version cannot
     /// read.
     #[error(
-        "{} has format {found}, but this version reads format {FORMAT}: use the version that wrote it", path.display()
+        "{path} has format {found}, but this version reads format {FORMAT}: use the version that \
+         wrote it"
     )]
     Format {
         /// Path of the directory.
@@ -130,8 +129,8 @@ pub enum DirectoryError {
     },
     /// The segment size is invalid.
     #[error(
-        "the segment size must be a power of two from {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX} bytes, \
-         not {bytes}"
+        "the segment size must be a power of two from {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX} \
+         bytes, not {bytes}"
     )]
     SegmentBytes {
         /// The requested size, in bytes.
@@ -139,8 +138,8 @@ pub enum DirectoryError {
     },
     /// The manifest, or a part of a snapshot, is damaged.
     #[error(
-        "{} is damaged ({reason}): replace the file with an intact copy, or restore a snapshot \
-         into another directory", path.display()
+        "{path} is damaged ({reason}): replace the file with an intact copy, or restore a snapshot \
+         into another directory"
     )]
     Damaged {
         /// Path of the damaged file.
@@ -150,8 +149,8 @@ pub enum DirectoryError {
     },
     /// The directory contains files that do not belong to a node.
     #[error(
-        "{} is not a GridKV directory: it has no {MANIFEST}, but contains `{found}`; use one that is \
-         new or empty", path.display()
+        "{path} is not a GridKV directory: it has no {MANIFEST}, but contains `{found}`; use one \
+         that is new or empty"
     )]
     Foreign {
         /// Path of the directory.
@@ -160,53 +159,49 @@ pub enum DirectoryError {
         found: String,
     },
     /// The directory does not exist, or was never used by a node.
-    #[error("{} is not a GridKV directory: it has no {MANIFEST}; check the path", path.display())]
+    #[error("{path} is not a GridKV directory: it has no {MANIFEST}; check the path")]
     Absent {
         /// Path of the directory.
         path: PathBuf,
     },
     /// A new directory is required, but the path is already a node's data directory.
-    #[error("{} is already a GridKV directory: use one that is new or empty", path.display())]
+    #[error("{path} is already a GridKV directory: use one that is new or empty")]
     Present {
         /// Path of the directory.
         path: PathBuf,
     },
     /// A node's data directory is required, but the path is a snapshot.
-    #[error(
-        "{} is a snapshot: restore it into a new directory with `gridkv restore`", path.display()
-    )]
+    #[error("{path} is a snapshot: restore it into a new directory with `gridkv restore`")]
     Snapshot {
         /// Path of the directory.
         path: PathBuf,
     },
     /// A snapshot is required, but the path is not one.
-    #[error("{} is not a snapshot: it has no {SNAPSHOT}; check the path", path.display())]
+    #[error("{path} is not a snapshot: it has no {SNAPSHOT}; check the path")]
     NoSnapshot {
         /// Path of the directory.
         path: PathBuf,
     },
     /// A snapshot with this name already exists.
-    #[error("{} already exists: choose another name, or remove it", path.display())]
+    #[error("{path} already exists: choose another name, or remove it")]
     SnapshotPresent {
         /// Path of the snapshot.
         path: PathBuf,
     },
     /// The snapshot was cancelled because the node is shutting down.
-    #[error("{} was cancelled: the node is shutting down", path.display())]
+    #[error("{path} was cancelled: the node is shutting down")]
     Cancelled {
         /// Path of the snapshot.
         path: PathBuf,
     },
     /// The directory of a shard is missing.
-    #[error(
-        "{} is missing: put it back, or restore a snapshot into another directory", path.display()
-    )]
+    #[error("{path} is missing: put it back, or restore a snapshot into another directory")]
     ShardMissing {
         /// The shard's directory.
         path: PathBuf,
     },
     /// A system call failed.
-    #[error("cannot {doing} {}: {reason}{}", path.display(), remedy(reason))]
+    #[error("cannot {doing} {path}: {reason}{}", remedy(reason))]
     Io {
         /// The operation that failed.
         doing: &'static str,
@@ -218,12 +213,8 @@ pub enum DirectoryError {
 }
 
 impl Directory {
-    /// Opens an existing directory with its stored settings, or creates one with the settings
-    /// `new`.
-    ///
-    /// # Errors
-    ///
-    /// [`DirectoryError`].
+    /// Opens an existing directory, ignoring `settings`, or creates one with them. Recovers from
+    /// an interrupted creation, resharding or snapshot.
     pub fn open_or_create(path: &Path, new: &DirectorySettings) -> Result<Self, DirectoryError> {
         let lock = prepare(path)?;
         resharding::finish(path)?;
@@ -237,11 +228,7 @@ impl Directory {
         }
     }
 
-    /// Opens an existing directory.
-    ///
-    /// # Errors
-    ///
-    /// [`DirectoryError`].
+    /// Opens an existing directory, or fails with [`DirectoryError::Absent`].
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
         let absent = || DirectoryError::Absent { path: path.to_owned() };
         ensure_not_snapshot(path)?;
@@ -255,19 +242,11 @@ impl Directory {
     }
 
     /// Creates a data directory at a path that does not exist or is an empty directory.
-    ///
-    /// # Errors
-    ///
-    /// [`DirectoryError`].
     pub fn create(path: &Path, new: &DirectorySettings) -> Result<Self, DirectoryError> {
         Self::create_as(path, new, random_id(path)?)
     }
 
     /// Like [`Directory::create`], with an [id](Directory::id) chosen by the caller.
-    ///
-    /// # Errors
-    ///
-    /// [`DirectoryError`].
     pub fn create_as(
         path: &Path,
         new: &DirectorySettings,
@@ -330,7 +309,7 @@ impl Directory {
         &self.path
     }
 
-    /// Returns the path of the directory of shard `index`.
+    /// Returns the directory of shard `index`. Panics if the index is out of range.
     #[must_use]
     pub fn shard(&self, index: u16) -> PathBuf {
         assert!(index < self.shard_count(), "shard index {index} is out of range");
@@ -383,8 +362,7 @@ impl Directory {
         let created_ms = created_ms.map_or(0, |it| u64::try_from(it.as_millis()).unwrap_or(0));
         let manifest = Manifest::new(new, Self::id_text(id), created_ms);
         write_durably(&path.join(MANIFEST_TMP), manifest.to_text().as_bytes())?;
-        let name = path.join(MANIFEST);
-        std::fs::rename(path.join(MANIFEST_TMP), &name).map_err(io("create", &name))?;
+        rename(&path.join(MANIFEST_TMP), &path.join(MANIFEST))?;
         sync_directory(path)?;
         Ok(Self { path: path.to_owned(), manifest, is_new: true, _lock: Some(lock) })
     }
@@ -470,7 +448,6 @@ fn remove_partial_creation(path: &Path) -> Result<(), DirectoryError> {
     Ok(())
 }
 
-/// Returns true if `name` is a subdirectory of the data directory layout.
 fn is_layout_directory(name: &str) -> bool {
     let number = name.strip_prefix(SHARD_PREFIX).and_then(|digits| digits.parse().ok());
     name == SNAPSHOTS || number.is_some_and(|index| name == shard_name(index))
@@ -493,10 +470,8 @@ fn names(path: &Path) -> Result<Vec<String>, DirectoryError> {
 
 /// Reads the manifest. Returns `None` if the file does not exist.
 fn read_manifest(directory: &Path) -> Result<Option<Manifest>, DirectoryError> {
-    let Some(text) = manifest_text(directory)? else { return Ok(None) };
-    Manifest::parse(&text)
-        .map(Some)
-        .map_err(|problem| problem.of(directory, &directory.join(MANIFEST)))
+    let manifest = manifest_text(directory)?.map(|text| Manifest::parse(&text)).transpose();
+    manifest.map_err(|error| error.of(directory, &directory.join(MANIFEST)))
 }
 
 /// Reads the manifest file without parsing it. Returns `None` if the file does not exist.
@@ -514,6 +489,18 @@ fn write_durably(path: &Path, bytes: &[u8]) -> Result<(), DirectoryError> {
     let mut file = File::create(path).map_err(io("create", path))?;
     file.write_all(bytes).map_err(io("write", path))?;
     file.sync_all().map_err(io("sync", path))
+}
+
+fn rename(from: &Path, to: &Path) -> Result<(), DirectoryError> {
+    std::fs::rename(from, to).map_err(io("create", to))
+}
+
+/// Removes a directory and its contents, if it exists.
+fn remove(path: &Path) -> Result<(), DirectoryError> {
+    match std::fs::remove_dir_all(path) {
+        Err(reason) if reason.kind() != ErrorKind::NotFound => Err(io("remove", path)(reason)),
+        _ => Ok(()),
+    }
 }
 
 fn sync_directory(path: &Path) -> Result<(), DirectoryError> {
@@ -547,7 +534,6 @@ fn io(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DirectoryEr
     move |reason| DirectoryError::Io { doing, path, reason }
 }
 
-/// Describes the holder of a directory's lock, for use in an error message.
 fn describe_lock_holder(process: Option<u32>) -> String {
     match process {
         // Processes in different containers often have the same id.

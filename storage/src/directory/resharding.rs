@@ -6,12 +6,11 @@
 //!   3. its shards replace those of DIR one by one, and its MANIFEST is moved last
 //! ```
 
-use std::io::ErrorKind;
 use std::path::Path;
 
 use super::{
-    Directory, DirectoryError, DirectorySettings, MANIFEST, io, read_manifest, shard,
-    sync_directory,
+    Directory, DirectoryError, DirectorySettings, MANIFEST, io, read_manifest, remove, rename,
+    shard, sync_directory,
 };
 
 /// Name of the new data directory while it is being filled (step 1).
@@ -39,12 +38,10 @@ impl Directory {
     ) -> Result<Result<(), E>, DirectoryError> {
         assert!(shard_count > self.shard_count(), "resharding must increase the shard count");
         let (segment_bytes, token_secret) = (self.segment_bytes(), self.token_key().secret());
-        let (new, staging) = (
-            DirectorySettings { shard_count, segment_bytes, token_secret },
-            self.path.join(IN_PROGRESS),
-        );
+        let settings = DirectorySettings { shard_count, segment_bytes, token_secret };
+        let staging = self.path.join(IN_PROGRESS);
         let copy_result =
-            Self::create(&staging, &new).map_err(E::from).and_then(|to| fill(self, &to));
+            Self::create(&staging, &settings).map_err(E::from).and_then(|to| fill(self, &to));
         if copy_result.is_ok() {
             rename(&staging, &self.path.join(COMPLETE))?;
             sync_directory(&self.path)?;
@@ -75,21 +72,6 @@ pub(super) fn finish(path: &Path) -> Result<(), DirectoryError> {
     }
     remove(&complete)?;
     remove(&path.join(IN_PROGRESS))
-}
-
-fn rename(from: &Path, to: &Path) -> Result<(), DirectoryError> {
-    std::fs::rename(from, to).map_err(io("create", to))
-}
-
-/// Removes a directory and its contents, if it exists.
-fn remove(path: &Path) -> Result<(), DirectoryError> {
-    match path
-        .try_exists()
-        .and_then(|exists| if exists { std::fs::remove_dir_all(path) } else { Ok(()) })
-    {
-        Err(reason) if reason.kind() != ErrorKind::NotFound => Err(io("remove", path)(reason)),
-        _ => Ok(()),
-    }
 }
 
 #[cfg(test)]

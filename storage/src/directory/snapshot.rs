@@ -29,7 +29,7 @@
 //! - A snapshot is read-only. A node that ran on it would write to the original node's files
 //!   through the hard links.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -38,10 +38,10 @@ use gridkv_cluster::{Timestamp, TokenKey, Version};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
-use super::manifest::{Hex, Manifest, ManifestError, seal, unseal};
+use super::manifest::{Hex, Manifest, ManifestError, sealed, unseal};
 use super::{
-    Directory, DirectoryError, MANIFEST, io, make_directory, read_manifest, shard_name,
-    sync_directory, write_durably,
+    Directory, DirectoryError, MANIFEST, io, make_directory, read_manifest, remove, rename,
+    shard_name, sync_directory, write_durably,
 };
 
 /// The file that marks a directory as a snapshot.
@@ -63,17 +63,13 @@ pub struct SnapshotName(String);
 /// The text is not a valid snapshot name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a snapshot name may contain only letters, digits, `-`, `_` and `.`, must not start with `.` or end with \
-     `{PARTIAL}`, and must be at most {NAME_BYTES_MAX} bytes long"
+    "a snapshot name may contain only letters, digits, `-`, `_` and `.`, must not start with `.` \
+     or end with `{PARTIAL}`, and must be at most {NAME_BYTES_MAX} bytes long"
 )]
 pub struct NameError;
 
 impl SnapshotName {
-    /// Validates a name.
-    ///
-    /// # Errors
-    ///
-    /// [`NameError`], whose message describes the valid names.
+    /// Validates a name. The error's message lists the rules.
     pub fn new(text: &str) -> Result<Self, NameError> {
         let is_allowed = |it: u8| it.is_ascii_alphanumeric() || b"-_.".contains(&it);
         let is_valid = !text.is_empty()
@@ -200,7 +196,7 @@ impl Directory {
         assert_eq!(
             contents.files.len(),
             usize::from(self.shard_count()),
-            "a snapshot must cover all shards"
+            "one file list per shard"
         );
         let snapshots = self.snapshots();
         let path = snapshots.join(contents.name.as_str());
@@ -211,18 +207,15 @@ impl Directory {
         remove(&partial)?;
         make_directory(&partial)?;
         let result = self.fill(&partial, contents, is_cancelled).and_then(|info| {
-            std::fs::rename(&partial, &path).map_err(io("create", &path))?;
+            rename(&partial, &path)?;
             sync_directory(&snapshots)?;
-            Ok(info)
+            Ok((path, info))
         });
-        match result {
-            Ok(info) => Ok((path, info)),
-            Err(error) => {
-                // Return the original error even if the cleanup fails.
-                let _ = remove(&partial);
-                Err(error)
-            }
+        if result.is_err() {
+            // Return the original error even if the cleanup fails.
+            let _ = remove(&partial);
         }
+        result
     }
 
     /// Links the segments into the directory `partial`, writes its metadata files, and syncs it.
@@ -255,8 +248,7 @@ impl Directory {
         }
         let manifest = self.manifest.with_token_secret(contents.token_key.secret());
         write_durably(&partial.join(MANIFEST), manifest.to_text().as_bytes())?;
-        let text = seal(toml::to_string(&list).expect("the file list is representable in TOML"));
-        write_durably(&partial.join(SNAPSHOT), text.as_bytes())?;
+        write_durably(&partial.join(SNAPSHOT), sealed(&list).as_bytes())?;
         sync_directory(partial)?;
         Ok(list.info())
     }
@@ -276,10 +268,6 @@ impl Directory {
 
     /// Opens a snapshot of which only the [metadata files](super::SnapshotFiles::DESCRIPTION) are
     /// present. The caller must put all files of a shard in place before reading that shard.
-    ///
-    /// # Errors
-    ///
-    /// [`DirectoryError`].
     pub fn open_description(path: &Path) -> Result<(Self, SnapshotInfo), DirectoryError> {
         let (manifest, list) = FileList::read(path)?;
         Ok((Self { path: path.to_owned(), manifest, is_new: false, _lock: None }, list.info()))
@@ -308,10 +296,6 @@ impl Directory {
 
     /// Removes a snapshot. It is renamed to a partial snapshot first, so that the next startup
     /// completes an interrupted removal.
-    ///
-    /// # Errors
-    ///
-    /// [`DirectoryError::Io`] if a file cannot be removed.
     pub fn remove_snapshot(&self, name: &SnapshotName) -> Result<(), DirectoryError> {
         let path = self.snapshots().join(name.as_str());
         let partial = self.snapshots().join(format!("{}{PARTIAL}", name.as_str()));
@@ -319,7 +303,6 @@ impl Directory {
         remove(&partial)
     }
 
-    /// Removes the leftovers of interrupted snapshots.
     pub(super) fn remove_partial_snapshots(&self) {
         let Ok(entries) = std::fs::read_dir(self.snapshots()) else { return };
         for entry in entries.map_while(Result::ok) {
@@ -338,14 +321,13 @@ impl FileList {
     pub(super) fn read(path: &Path) -> Result<(Manifest, Self), DirectoryError> {
         let absent = || DirectoryError::NoSnapshot { path: path.to_owned() };
         let name = path.join(SNAPSHOT);
-        let mut file = match File::open(&name) {
+        let file = match File::open(&name) {
             Err(reason) if reason.kind() == ErrorKind::NotFound => return Err(absent()),
             other => other.map_err(io("open", &name))?,
         };
         let mut text = Vec::new();
-        let read = Read::by_ref(&mut file).take(FILE_LIST_BYTES_MAX).read_to_end(&mut text);
-        read.map_err(io("read", &name))?;
-        let list = Self::parse(&text).map_err(|problem| problem.of(path, &name))?;
+        file.take(FILE_LIST_BYTES_MAX).read_to_end(&mut text).map_err(io("read", &name))?;
+        let list = Self::parse(&text).map_err(|error| error.of(path, &name))?;
         let manifest = read_manifest(path)?.ok_or_else(absent)?;
         if list.shards.len() != usize::from(manifest.shards) {
             let reason = "its shard count differs from the manifest".to_owned();
@@ -356,9 +338,11 @@ impl FileList {
 
     /// Returns the paths of the WAL segments relative to the snapshot, with their sizes.
     pub(super) fn files(&self) -> Vec<(String, u64)> {
-        let shards = (0..=u16::MAX).zip(&self.shards);
-        let files = shards.flat_map(|(index, it)| it.files.iter().map(move |file| (index, file)));
-        files.map(|(index, it)| (format!("{}/{}", shard_name(index), it.name), it.bytes)).collect()
+        let mut files = Vec::new();
+        for (name, shard) in (0..=u16::MAX).map(shard_name).zip(&self.shards) {
+            files.extend(shard.files.iter().map(|it| (format!("{name}/{}", it.name), it.bytes)));
+        }
+        files
     }
 
     fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
@@ -372,7 +356,6 @@ impl FileList {
         }
     }
 
-    /// Returns the metadata of the snapshot.
     pub(super) fn info(&self) -> SnapshotInfo {
         let files = || self.shards.iter().flat_map(|shard| &shard.files);
         SnapshotInfo {
@@ -389,17 +372,13 @@ impl ListedFile {
     /// Checks that the file exists in the directory `shard` and has the listed size.
     fn verify_size(&self, shard: &Path) -> Result<(), DirectoryError> {
         let path = shard.join(&self.name);
-        match path.metadata() {
-            Ok(metadata) if metadata.len() == self.bytes => Ok(()),
-            Ok(metadata) => Err(DirectoryError::Damaged {
-                path,
-                reason: format!("it has {} bytes instead of {}", metadata.len(), self.bytes),
-            }),
-            Err(reason) if reason.kind() == ErrorKind::NotFound => {
-                Err(DirectoryError::Damaged { path, reason: "it is missing".to_owned() })
-            }
-            Err(reason) => Err(io("stat", &path)(reason)),
-        }
+        let reason = match path.metadata().map(|it| it.len()) {
+            Ok(len) if len == self.bytes => return Ok(()),
+            Ok(len) => format!("it has {len} bytes instead of {}", self.bytes),
+            Err(error) if error.kind() == ErrorKind::NotFound => "it is missing".to_owned(),
+            Err(error) => return Err(io("stat", &path)(error)),
+        };
+        Err(DirectoryError::Damaged { path, reason })
     }
 }
 
@@ -413,17 +392,8 @@ fn link_or_copy(from: &Path, to: &Path) -> Result<u64, DirectoryError> {
         },
     }
     let mut source = File::open(from).map_err(io("open", from))?;
-    let created = OpenOptions::new().write(true).create_new(true).open(to);
-    let mut copy = created.map_err(io("create", to))?;
+    let mut copy = File::create_new(to).map_err(io("create", to))?;
     let bytes = io::copy(&mut source, &mut copy).map_err(io("write", to))?;
     copy.sync_all().map_err(io("sync", to))?;
     Ok(bytes)
-}
-
-/// Removes a directory and its contents, if it exists.
-fn remove(path: &Path) -> Result<(), DirectoryError> {
-    match std::fs::remove_dir_all(path) {
-        Err(reason) if reason.kind() != ErrorKind::NotFound => Err(io("remove", path)(reason)),
-        _ => Ok(()),
-    }
 }

@@ -30,17 +30,14 @@ impl SnapshotFiles {
     pub const DESCRIPTION: [&str; 2] = [MANIFEST, SNAPSHOT];
 
     /// Lists the snapshots in a [snapshots directory](super::Directory::snapshots) that are not
-    /// [marked as sent](Self::mark_sent), newest first.
-    ///
-    /// # Errors
-    ///
-    /// [`DirectoryError::Io`] if the directory cannot be listed.
+    /// [marked as uploaded](Self::mark_sent), newest first.
     pub fn unsent(snapshots: &Path) -> Result<Vec<SnapshotName>, DirectoryError> {
         if !snapshots.try_exists().map_err(io("stat", snapshots))? {
             return Ok(Vec::new());
         }
         let unsent = names(snapshots)?.into_iter().filter_map(|name| {
-            let (name, path) = (SnapshotName::new(&name).ok()?, snapshots.join(name));
+            let path = snapshots.join(&name);
+            let name = SnapshotName::new(&name).ok()?;
             let created_at = path.join(SNAPSHOT).metadata().ok()?.modified().ok()?;
             (!path.join(SENT).exists()).then_some((created_at, name))
         });
@@ -49,11 +46,7 @@ impl SnapshotFiles {
         Ok(unsent.into_iter().rev().map(|(_, name)| name).collect())
     }
 
-    /// Reads the metadata of a snapshot.
-    ///
-    /// # Errors
-    ///
-    /// [`DirectoryError`].
+    /// Reads the metadata of a snapshot, without checking that its segments exist.
     pub fn open(path: &Path) -> Result<Self, DirectoryError> {
         let (manifest, list) = FileList::read(path)?;
         let (path, directory_id) = (path.to_owned(), manifest.id);
@@ -95,10 +88,6 @@ impl SnapshotFiles {
 
     /// Marks the snapshot as uploaded. A crash may lose the marker, in which case the snapshot is
     /// uploaded again.
-    ///
-    /// # Errors
-    ///
-    /// [`DirectoryError::Io`].
     pub fn mark_sent(&self) -> Result<(), DirectoryError> {
         write_durably(&self.path.join(SENT), &[])
     }

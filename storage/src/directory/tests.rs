@@ -30,6 +30,14 @@ fn error_message(result: Result<Directory, DirectoryError>) -> String {
     message
 }
 
+/// Checks that both ways of opening an existing directory fail with this message.
+fn assert_open_fails(path: &Path, expected: &str) {
+    for result in [Directory::open(path), Directory::open_or_create(path, &NEW)] {
+        let message = error_message(result);
+        assert!(message.starts_with(expected), "{message}");
+    }
+}
+
 fn listing(path: &Path) -> Vec<String> {
     names(path).unwrap()
 }
@@ -88,7 +96,8 @@ fn directory_lock_is_exclusive() {
     let (_parent, path) = unused_path();
     let directory = Directory::open_or_create(&path, &NEW).unwrap();
     let expected = format!(
-        "{} is already open in this process, or in process {} of another container: close it, or use another directory",
+        "{} is already open in this process, or in process {} of another container: close it, or \
+         use another directory",
         path.display(),
         std::process::id()
     );
@@ -119,14 +128,9 @@ fn lock_reports_holder_and_ends_on_exit() {
 #[test]
 fn newer_directory_format_is_refused() {
     let (_parent, path) = existing_directory();
-    let body = "format = 7\nwhatever = true\n";
-    let sum = xxhash_rust::xxh3::xxh3_64(body.as_bytes());
-    std::fs::write(path.join(MANIFEST), format!("{body}# xxh3 = {sum:016x}\n")).unwrap();
-    let expected = "has format 7, but this version reads format 2";
-    for refused in [Directory::open(&path), Directory::open_or_create(&path, &NEW)] {
-        let message = error_message(refused);
-        assert!(message.contains(expected), "{message}");
-    }
+    std::fs::write(path.join(MANIFEST), manifest::seal("format = 7\nwhatever = true\n")).unwrap();
+    let expected = format!("{} has format 7, but this version reads format 2", path.display());
+    assert_open_fails(&path, &expected);
 }
 
 #[test]
@@ -136,13 +140,9 @@ fn damaged_manifest_is_refused_and_left_alone() {
     let damaged = std::fs::read_to_string(&file).unwrap().replace("shards = 3", "shards = 4");
     std::fs::write(&file, &damaged).unwrap();
     let expected = format!("{} is damaged (its checksum does not match): ", file.display());
-    for refused in [Directory::open(&path), Directory::open_or_create(&path, &NEW)] {
-        let message = error_message(refused);
-        assert!(message.starts_with(&expected), "{message}");
-    }
-    assert!(
-        error_message(Directory::create(&path, &NEW)).contains("is already a GridKV directory")
-    );
+    assert_open_fails(&path, &expected);
+    let message = error_message(Directory::create(&path, &NEW));
+    assert!(message.contains("is already a GridKV directory"), "{message}");
     assert_eq!(std::fs::read_to_string(&file).unwrap(), damaged);
 }
 
@@ -161,7 +161,6 @@ fn foreign_directory_is_left_alone() {
     }
 }
 
-/// A shard that has records but no manifest is not recreated.
 #[test]
 fn shard_without_manifest_is_not_recreated() {
     let (_parent, path) = existing_directory();
@@ -210,7 +209,6 @@ fn node_may_have_identity_before_it_has_data() {
     assert_eq!(std::fs::read_to_string(path.join("identity.key")).unwrap(), "secret");
 }
 
-/// Opening a missing directory fails and does not create it.
 #[test]
 fn missing_directory_cannot_be_opened() {
     let (_parent, path) = unused_path();
@@ -234,13 +232,9 @@ fn missing_shard_is_named() {
     let (_parent, path) = existing_directory();
     std::fs::remove_dir(path.join("shard-0001")).unwrap();
     let expected = format!("{} is missing: put it back", path.join("shard-0001").display());
-    for refused in [Directory::open(&path), Directory::open_or_create(&path, &NEW)] {
-        let message = error_message(refused);
-        assert!(message.starts_with(&expected), "{message}");
-    }
+    assert_open_fails(&path, &expected);
 }
 
-/// Operating system errors are reported with the path.
 #[test]
 fn system_errors_name_the_path() {
     let (parent, _) = unused_path();
@@ -308,7 +302,7 @@ fn snapshot_is_created_and_opened() {
     let (opened, found) = Directory::open_snapshot(&path).unwrap();
     assert_eq!(found, info);
     assert_eq!(found.part.unwrap().slots, [(0, 99), (200, 16_383)]);
-    assert!(opened.token_key() == TokenKey::new([5; 16]), "the key that its tokens have");
+    assert!(opened.token_key() == TokenKey::new([5; 16]), "the snapshot has the cluster's key");
     assert_eq!(found.cut, Timestamp((7 << 16) | 0xffff));
     assert_eq!((opened.id(), opened.shard_count()), (directory.id(), 3));
 
@@ -340,8 +334,6 @@ fn snapshot_that_fails_or_is_interrupted_leaves_nothing() {
     assert!(listing(&directory.snapshots()).is_empty());
 }
 
-/// A snapshot with a missing or truncated file, or with an altered file list, is reported as
-/// damaged.
 #[test]
 fn incomplete_or_altered_snapshot_is_damaged() {
     let (_parent, directory, files) = filled();

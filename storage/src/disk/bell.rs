@@ -4,7 +4,6 @@
 //! eventfd, which the core reads through its I/O port. The core therefore sees the completion of
 //! background work in the same way as the completion of a disk operation.
 
-use std::collections::VecDeque;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::rc::Rc;
@@ -20,8 +19,8 @@ use super::zeroed;
 pub struct Wakeup {
     port: IoPort,
     inbox: Inbox,
-    descriptor: Rc<OwnedFd>,
-    // True if a signal will wake the core.
+    fd: Rc<OwnedFd>,
+    /// True if a signal will wake the core.
     is_armed: bool,
 }
 
@@ -37,15 +36,16 @@ impl Wakeup {
     /// Fails if the process has run out of file descriptors.
     pub fn new(port: &IoPort) -> io::Result<(Self, WakeupSender)> {
         // No NONBLOCK, so that the kernel waits for a signal instead of failing the read.
-        let descriptor = rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?;
-        let wakeup_sender =
-            WakeupSender(port.bell().map_or_else(|| descriptor.try_clone().map(Arc::new), Ok)?);
+        let fd = rustix::event::eventfd(0, EventfdFlags::CLOEXEC)?;
+        let sender = match port.bell() {
+            Some(eventfd) => WakeupSender(eventfd),
+            None => WakeupSender(Arc::new(fd.try_clone()?)),
+        };
         // A thread-backed port has its own eventfd, which wakes the core directly. Submitting a
         // read would block one of the port's threads indefinitely.
         let is_armed = port.bell().is_some();
-        let inbox = Inbox::new(VecDeque::new().into());
-        let descriptor = Rc::new(descriptor);
-        Ok((Self { port: port.clone(), inbox, descriptor, is_armed }, wakeup_sender))
+        let fd = Rc::new(fd);
+        Ok((Self { port: port.clone(), inbox: Inbox::default(), fd, is_armed }, sender))
     }
 
     /// Arms the channel so that the next signal wakes the core. A signal sent since the previous
@@ -56,8 +56,8 @@ impl Wakeup {
         }
         if !self.is_armed {
             self.is_armed = true;
-            let descriptor = Rc::clone(&self.descriptor);
-            let work = Work::Read { descriptor, offset: 0, buffer: zeroed(size_of::<u64>()) };
+            let fd = Rc::clone(&self.fd);
+            let work = Work::Read { fd, offset: 0, buffer: zeroed(size_of::<u64>()) };
             self.port.start(&self.inbox, 0, work);
         }
     }

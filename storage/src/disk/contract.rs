@@ -5,17 +5,16 @@ use std::io;
 
 use super::{BLOCK_BYTES, Buffer, Completion, Disk, FileId, Op, OpId, zeroed};
 
-const BLOCK: u64 = BLOCK_BYTES as u64;
-const FILE: FileId = FileId(7);
+pub(super) const BLOCK: u64 = BLOCK_BYTES as u64;
+pub(super) const FILE: FileId = FileId(7);
 
-/// Waits for the given operations to complete.
 pub(super) fn wait_all(disk: &mut dyn Disk, ids: &[OpId]) -> BTreeMap<OpId, Completion> {
     let mut pending: BTreeSet<OpId> = ids.iter().copied().collect();
     let mut completed = BTreeMap::new();
     while !pending.is_empty() {
         disk.wait().unwrap();
         while let Some(completion) = disk.poll() {
-            assert!(pending.remove(&completion.id), "an operation ends once");
+            assert!(pending.remove(&completion.id), "an operation completes only once");
             completed.insert(completion.id, completion);
         }
     }
@@ -34,8 +33,8 @@ pub(super) fn done(disk: &mut dyn Disk, op: Op) -> Option<Buffer> {
     buffer
 }
 
-pub(super) fn create(block_count: u64, is_written: bool) -> Op {
-    Op::Create { file: FILE, bytes: block_count * BLOCK, is_written }
+pub(super) fn create(block_count: u64, write_zeros: bool) -> Op {
+    Op::Create { file: FILE, bytes: block_count * BLOCK, write_zeros }
 }
 
 pub(super) fn write(block: u64, block_count: usize, byte: u8, is_durable: bool) -> Op {
@@ -66,8 +65,8 @@ pub(super) fn check(mut empty: impl FnMut() -> Box<dyn Disk>) {
 
 fn new_file_is_zeroed(disk: &mut dyn Disk) {
     assert_eq!(disk.files(), []);
-    for is_written in [false, true] {
-        assert!(done(disk, create(300, is_written)).is_none());
+    for write_zeros in [false, true] {
+        assert!(done(disk, create(300, write_zeros)).is_none());
         let mut expected = zeroed(300 * BLOCK_BYTES);
         assert_eq!(*done(disk, read(0, 300)).unwrap(), *expected);
         expected.fill(1);
@@ -111,11 +110,8 @@ fn create_replaces_an_existing_file(disk: &mut dyn Disk) {
     done(disk, write(0, 2, 9, true));
     done(disk, create(1, false));
     assert_eq!(done(disk, read(0, 1)).unwrap()[0], 0);
-    assert_eq!(
-        run(disk, read(1, 1)).result.unwrap_err().kind(),
-        io::ErrorKind::UnexpectedEof,
-        "the old length is forgotten"
-    );
+    let past_new_end = run(disk, read(1, 1)).result.unwrap_err();
+    assert_eq!(past_new_end.kind(), io::ErrorKind::UnexpectedEof);
 }
 
 fn missing_file_or_range_is_rejected(disk: &mut dyn Disk) {

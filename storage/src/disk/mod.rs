@@ -87,7 +87,7 @@ pub enum Op {
         bytes: u64,
         /// True to write the zeros, so that later writes change no metadata. Otherwise the space is
         /// only preallocated, which is fast but slows down the first write to each block.
-        is_written: bool,
+        write_zeros: bool,
     },
     /// Writes a buffer. With `is_durable`, this write, but not necessarily any other, is durable on
     /// completion. Otherwise a crash may lose any of its blocks until the file is synced.
@@ -167,10 +167,6 @@ pub trait Disk {
     fn wait(&mut self) -> io::Result<()>;
 
     /// Like [`Op::Read`], but blocks until the buffer is filled.
-    ///
-    /// # Errors
-    ///
-    /// The operating system's error.
     fn read_now(&mut self, file: FileId, offset: u64, buffer: &mut Buffer) -> io::Result<()>;
 
     /// Returns the files that existed when the directory was opened, with their sizes in bytes.
@@ -178,8 +174,7 @@ pub trait Disk {
 
     /// Returns true if the file is also hard-linked elsewhere, in which case it must not be
     /// overwritten.
-    fn is_shared(&self, file: FileId) -> bool {
-        let _ = file;
+    fn is_shared(&self, _file: FileId) -> bool {
         false
     }
 
@@ -189,8 +184,7 @@ pub trait Disk {
     /// A file system may issue discards for freed space, and the device may stall other I/O while
     /// it processes them. Freeing 64 MiB at once delayed reads by 30 ms or more, while freeing 1
     /// MiB at a time caused no measurable delay.
-    fn free_some(&mut self, bytes: u64) -> bool {
-        let _ = bytes;
+    fn free_some(&mut self, _bytes: u64) -> bool {
         false
     }
 

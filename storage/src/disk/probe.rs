@@ -70,10 +70,8 @@ fn measure(directory: &Path) -> io::Result<ProbeResult> {
             Ok(()) => samples.dsync.push(write_started_at.elapsed()),
             Err(error) if is_unsupported(&error) => {
                 rustix::fs::fdatasync(&file)?;
-                return Ok(ProbeResult {
-                    method: SyncMethod::Fdatasync,
-                    took: Some(write_started_at.elapsed()),
-                });
+                let took = Some(write_started_at.elapsed());
+                return Ok(ProbeResult { method: SyncMethod::Fdatasync, took });
             }
             Err(error) => return Err(error),
         }
@@ -103,7 +101,7 @@ impl Samples {
         }
     }
 
-    /// Picks the method with the lower median latency, preferring write-through if they are close.
+    /// Picks write-through unless its median latency is more than a third higher.
     fn choose(mut self) -> ProbeResult {
         let dsync = median(&mut self.dsync);
         let fdatasync = median(&mut self.fdatasync);
@@ -159,7 +157,6 @@ fn is_unsupported(error: &io::Error) -> bool {
 mod tests {
     use super::*;
 
-    /// A probe finishes quickly and leaves the directory unchanged.
     #[test]
     fn probe_is_short_and_leaves_nothing() {
         let directory = tempfile::tempdir().unwrap();

@@ -34,7 +34,6 @@ impl SpaceHandle {
         Self { shared, can_release: false }
     }
 
-    /// Records whether this WAL can release space.
     pub(crate) fn set_can_release(&mut self, can_release: bool) {
         if self.can_release != can_release {
             self.can_release = can_release;

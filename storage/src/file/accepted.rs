@@ -9,15 +9,15 @@
 //! records, so the promise is appended again before those segments are closed.
 
 use gridkv_cluster::anti_entropy::Stretch;
-use gridkv_cluster::{Mutation, Token, Version};
+use gridkv_cluster::{Mutation, Token, TokenKey, Version};
 
-use super::format::{self, Kind, record_bytes};
+use super::format::{self, Kind};
 use super::index::{Indexed, KeyId};
-use super::log::{Append, Priority};
+use super::log::Refusal;
 use super::reads::Loaded;
 use super::scan_reads::Content;
 use super::{FileStorage, SCAN_LOADS_MAX};
-use crate::backend::{Accepted, Error, Lookup, Step, Tombstones};
+use crate::backend::{Accepted, Error, Lookup, Replicable, Step, Tombstones};
 use crate::disk::Disk;
 
 /// Limits on the records visited in one step of a scan.
@@ -38,13 +38,10 @@ struct Limits {
 pub(super) struct Visit {
     pub(super) key_id: KeyId,
     pub(super) indexed: Indexed,
-    /// True for a tombstone, including that of an expired record whose value was freed.
-    is_dead: bool,
 }
 
-impl<D: Disk> FileStorage<D> {
-    /// Returns the accepted record of a key, without reading from disk.
-    pub(super) fn find_accepted(&self, token: Token, key: &[u8]) -> Accepted<'_> {
+impl<D: Disk> Replicable for FileStorage<D> {
+    fn accepted(&mut self, token: Token, key: &[u8]) -> Accepted<'_> {
         let key_id = self.key_id(token, key);
         let Some(indexed) = self.index.find(key_id) else { return Accepted::Nothing };
         if indexed.is_tombstone && self.tombstones == Tombstones::Drop {
@@ -66,24 +63,31 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Appends a promise record to the WAL.
-    pub(super) fn append_promise(&mut self, through: Version) -> Result<(), Error> {
-        let mutation = Mutation::new(b"", None, through);
-        // Deletions, which free space, also need promises.
-        self.append(&Append {
-            kind: Kind::Promise,
-            origin: None,
-            mutation: &mutation,
-            token: Token::MIN,
-            fingerprint: 0,
-            priority: Priority::Deletion,
-        })?;
+    fn floor(&self) -> Version {
+        self.floor
+    }
+
+    fn cleared(&self) -> Version {
+        self.cleared
+    }
+
+    fn promise(&mut self, through: Version) -> Result<(), Error> {
+        if through > self.log.promised {
+            self.append_marker(Kind::Promise, through)?;
+        }
         assert!(self.log.promised >= through);
         Ok(())
     }
 
-    /// Visits mutations in token order.
-    pub(super) fn scan_mutations(
+    fn promised(&self) -> Version {
+        self.log.promised
+    }
+
+    fn version_max(&self) -> Version {
+        self.log.version_max
+    }
+
+    fn walk_accepted(
         &mut self,
         from: Token,
         budget: usize,
@@ -111,8 +115,7 @@ impl<D: Disk> FileStorage<D> {
         Step::Done(next)
     }
 
-    /// Visits tokens and versions from the index, in token order.
-    pub(super) fn scan_index(
+    fn walk_versions(
         &self,
         Stretch { first: from, last: to }: Stretch,
         budget: usize,
@@ -125,32 +128,23 @@ impl<D: Disk> FileStorage<D> {
         let (start, end) =
             (self.range.position(from.max(first)), self.range.position(to.min(last)));
         let next = self.index.walk(start, end, budget, &mut |key_id, indexed| {
-            let is_transient = indexed.is_tombstone && self.tombstones == Tombstones::Drop;
             let token = self.range.token_at(key_id.position).filter(|token| *token <= to);
-            let is_visible = !is_transient && !self.damaged_locations.contains(&indexed.location);
-            if let Some(token) = token.filter(|_| is_visible) {
+            if let Some(token) = token.filter(|_| self.is_replicable(&indexed)) {
                 visit(token, indexed.version);
             }
         });
         next.and_then(|position| self.range.token_at(position))
     }
 
-    /// Removes a token range from the index and the cache. Its records become garbage in their
-    /// segments, which are compacted and freed as usual. Until then, [recovery skips
-    /// them](super::purge).
-    pub(super) fn purge_range(
-        &mut self,
-        first: Token,
-        last: Token,
-        budget: usize,
-    ) -> Option<Token> {
+    /// The records become garbage in their segments, which are compacted and freed as usual. Until
+    /// then, a purge record makes recovery skip them.
+    fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
         let mut found = Vec::new();
         let from = self.range.position(first.max(self.range.first()));
         let to = self.range.position(last.min(self.range.last()));
         let next = self.index.walk(from, to, budget, &mut |key_id, indexed| {
-            let token = self.range.token_at(key_id.position);
-            found
-                .extend(token.filter(|token| *token <= last).map(|token| (token, key_id, indexed)));
+            let token = self.range.token_at(key_id.position).filter(|token| *token <= last);
+            found.extend(token.map(|token| (token, key_id, indexed)));
         });
         let next = next.and_then(|position| self.range.token_at(position));
         let next = next.filter(|next| *next <= last);
@@ -160,7 +154,7 @@ impl<D: Disk> FileStorage<D> {
         }
         for (token, key_id, indexed) in found {
             while let Some(key) = self.cache.key_of_token(token).map(<[u8]>::to_vec) {
-                self.cache.forget(token, &key);
+                self.cache.remove_record(token, &key);
             }
             self.index.remove(key_id);
             self.mark_dead(&indexed);
@@ -170,12 +164,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Removes tombstones from the index. The WAL still prevents older records from being
     /// resurrected; see the documentation of the parent module.
-    pub(super) fn purge_tombstones(
-        &mut self,
-        from: Token,
-        through: Version,
-        budget: usize,
-    ) -> Option<Token> {
+    fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
         let mut found = Vec::new();
         let from = self.range.position(from.max(self.range.first()));
         let next = self.index.walk(from, u64::MAX, budget, &mut |key_id, indexed| {
@@ -186,26 +175,41 @@ impl<D: Disk> FileStorage<D> {
         for (key_id, indexed) in found {
             // A tombstone that is not durable yet is kept until the next call.
             if self.log.unsettled(indexed.location).is_none() {
-                self.remove_indexed(key_id, &indexed);
+                self.unindex_tombstone(key_id, &indexed);
                 self.index.shrink(key_id.position);
             }
         }
         next.and_then(|position| self.range.token_at(position))
     }
 
-    /// Removes a record from the index and accounts for it as garbage in its segment.
-    fn remove_indexed(&mut self, key_id: KeyId, indexed: &Indexed) {
-        self.index.remove(key_id);
-        self.mark_dead(indexed);
-        if indexed.is_tombstone {
-            let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
-            let file = self.log.file_mut(indexed.location.file);
-            file.tombstone_bytes += bytes;
-            if indexed.expires_at.is_some() {
-                // An expired record has no origin, so use the segment that holds it.
-                file.tombstone_origin = file.tombstone_origin.max(file.id);
-            }
+    fn rekey(&mut self, token_key: &TokenKey) -> bool {
+        let totals = self.index.totals();
+        if totals.key_count + totals.tombstone_count > 0 {
+            return false;
         }
+        // Records purged under the previous token key must stay purged.
+        while !self.purges.is_empty()
+            && let Err(error) = self.purge_records(Token::MIN, Token::MAX)
+        {
+            if error != Refusal::Busy {
+                return false;
+            }
+            self.quiesce();
+        }
+        if !self.cache.rekey(token_key) {
+            return false;
+        }
+        self.token_key = token_key.clone();
+        self.log.token_key = token_key.id();
+        true
+    }
+}
+
+impl<D: Disk> FileStorage<D> {
+    /// Returns false for a corrupt record, and for a tombstone that is only waiting to be dropped.
+    fn is_replicable(&self, indexed: &Indexed) -> bool {
+        let is_transient = indexed.is_tombstone && self.tombstones == Tombstones::Drop;
+        !is_transient && !self.damaged_locations.contains(&indexed.location)
     }
 
     /// Returns the keys for one step of a scan, and the position at which to resume.
@@ -224,22 +228,16 @@ impl<D: Disk> FileStorage<D> {
             if !token.is_some_and(|token| wants(token, indexed.version)) {
                 return;
             }
-            let is_dead = indexed.is_tombstone;
-            bytes += if is_dead { 0 } else { u64::from(indexed.payload_bytes) };
-            // Keys with the same position are visited together, because a scan resumes at a
-            // position.
+            bytes += if indexed.is_tombstone { 0 } else { u64::from(indexed.payload_bytes) };
+            // A scan resumes at a position, so keys that share one are visited together.
             let is_new_position =
                 visits.last().is_some_and(|last| last.key_id.position < key_id.position);
             let is_full = bytes > limits.bytes || visits.len() >= limits.count;
             if is_full && is_new_position {
                 cut_at.get_or_insert(key_id.position);
             }
-            let is_transient = indexed.is_tombstone && self.tombstones == Tombstones::Drop;
-            if cut_at.is_none()
-                && !is_transient
-                && !self.damaged_locations.contains(&indexed.location)
-            {
-                visits.push(Visit { key_id, indexed, is_dead });
+            if cut_at.is_none() && self.is_replicable(&indexed) {
+                visits.push(Visit { key_id, indexed });
             }
         });
         (visits, cut_at.or(next))
@@ -247,9 +245,9 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns the mutation of a scanned key, if it is in memory.
     pub(super) fn mutation_of(&self, visit: &Visit) -> Option<Mutation<'_>> {
-        let Visit { key_id, indexed, is_dead } = visit;
+        let Visit { key_id, indexed } = visit;
         let (version, expires_at) = (indexed.version, indexed.expires_at);
-        if *is_dead {
+        if indexed.is_tombstone {
             let key = self.key_of(*key_id, indexed)?;
             return Some(Mutation::new(key, None, version).with_expiry(expires_at));
         }

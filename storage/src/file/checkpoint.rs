@@ -2,16 +2,15 @@
 //! reads neither the records nor the segments' tables of contents.
 //!
 //! ```text
-//!  0      8       16     20         24      28     32             80        96      104
-//!  +------+-------+------+----------+-------+------+--------------+---------+-------+---------+-------+
-//!  | sum  | magic | for- | highest  | file  | zero | versions,    | promise | token | a line  | the   |
-//!  |      |       | mat  | segment  | count |      | body size+sum|         | key   | per file| index |
-//!  +------+-------+------+----------+-------+------+--------------+---------+-------+---------+-------+
-//!  ^ head: one block, written last                                                  ^ body, starting at
-//!                                                                                     the next block
+//!  | header, one block, written last | 40 bytes per sealed file | index dump |
+//!                                    ^ body
+//!  header   0 checksum           24 file count         64 body size
+//!           8 magic              28 zero               72 body checksum
+//!          16 format             32 highest version    80 promise
+//!          20 highest segment    48 floor              96 token key id
 //! ```
 //!
-//! The head's checksum covers the head, which includes the checksum of the body. A checkpoint is
+//! The header's checksum covers the header, including the checksum of the body. A checkpoint is
 //! valid if it is complete and names the highest existing segment. A store starts a new segment
 //! before its first write, which invalidates the checkpoint as soon as it could become stale.
 
@@ -95,8 +94,7 @@ fn encode_line(number: u32, file: &File, out: &mut Vec<u8>) {
     out.extend_from_slice(&file.expired_bytes.to_le_bytes());
 }
 
-/// Applies a checkpoint line to the file found on disk, provided that both describe the same
-/// segment.
+/// Applies an entry to the file found on disk. Returns `None` if that holds another segment.
 fn apply_line(line: &[u8], files: &mut [Option<File>]) -> Option<()> {
     let file = files.get_mut(u32_at(line, 0) as usize)?.as_mut()?;
     if file.state != State::Free || file.id.0 != u32_at(line, 4) {
@@ -168,11 +166,11 @@ impl<'a, D: Disk> Body<'a, D> {
         Self { disk, chunks, remaining: bytes, checksum: Xxh3::new() }
     }
 
-    /// Reads the lines of `file_count` files, and the index.
+    /// Applies the entries of `file_count` files, and returns the index that follows them.
     fn read(&mut self, file_count: usize, files: &mut [Option<File>]) -> Option<Index> {
         let mut rest = Vec::new();
         while rest.len() < file_count * LINE_BYTES {
-            self.next(&mut |chunk| rest.extend_from_slice(chunk))?;
+            self.next(|chunk| rest.extend_from_slice(chunk))?;
         }
         // A segment that is not listed was preallocated but never used.
         for file in files.iter_mut().flatten().filter(|file| file.state == State::Sealed) {
@@ -185,18 +183,18 @@ impl<'a, D: Disk> Body<'a, D> {
         let mut reader = DumpReader::new();
         reader.take(rest)?;
         while self.remaining > 0 {
-            self.next(&mut |chunk| reader.take(chunk))??;
+            self.next(|chunk| reader.take(chunk))??;
         }
         reader.finish()
     }
 
-    /// Passes the next chunk to `take`. Returns `None` at the end of the body or on a read error.
-    fn next<T>(&mut self, take: &mut dyn FnMut(&[u8]) -> T) -> Option<T> {
+    /// Passes the next chunk to `visit`. Returns `None` at the end of the body or on a read error.
+    fn next<T>(&mut self, visit: impl FnOnce(&[u8]) -> T) -> Option<T> {
         let buffer = self.chunks.next(self.disk).ok()??;
         let chunk = &buffer[..buffer.len().min(usize::try_from(self.remaining).ok()?)];
         self.checksum.update(chunk);
         self.remaining -= chunk.len() as u64;
-        let output = take(chunk);
+        let output = visit(chunk);
         self.chunks.recycle(buffer);
         Some(output)
     }
@@ -205,17 +203,15 @@ impl<'a, D: Disk> Body<'a, D> {
 impl<D: Disk> FileStorage<D> {
     /// Writes the checkpoint. A failure only slows down the next startup.
     pub(super) fn write_checkpoint(&mut self) {
-        let are_files_closed = self
-            .log
-            .files
-            .iter()
-            .flatten()
-            .all(|file| matches!(file.state, State::Sealed | State::Free | State::Spare));
-        if !are_files_closed || self.log.has_failed() {
+        let is_closed = |it: &File| matches!(it.state, State::Sealed | State::Free | State::Spare);
+        if !self.log.files.iter().flatten().all(is_closed) || self.log.has_failed() {
             return;
         }
         if let Err(error) = self.try_write_checkpoint() {
-            tracing::info!(directory = %self.directory, %error, "cannot write the checkpoint; the next startup will be slower");
+            tracing::info!(
+                directory = %self.directory, %error,
+                "cannot write the checkpoint; the next startup will be slower"
+            );
         }
     }
 
@@ -224,18 +220,17 @@ impl<D: Disk> FileStorage<D> {
         let mut lines = Vec::new();
         let mut file_count = 0;
         let mut segment_max = SegmentId(0);
-        for (number, file) in (0..).zip(&self.log.files) {
-            let Some(file) = file else { continue };
+        for (number, file) in self.log.numbered_files() {
             segment_max = segment_max.max(file.id);
             if file.state == State::Sealed {
-                encode_line(number, file, &mut lines);
+                encode_line(number.0, file, &mut lines);
                 file_count += 1;
             }
         }
         let body_bytes = lines.len() as u64 + self.index.dump_bytes();
         let bytes = BLOCK_BYTES as u64 + body_bytes.next_multiple_of(BLOCK_BYTES as u64);
         let disk = &mut self.log.disk;
-        run_blocking(disk, Op::Create { file, bytes, is_written: false })?;
+        run_blocking(disk, Op::Create { file, bytes, write_zeros: false })?;
         let mut chunks = BodyWriter::new(disk);
         chunks.write(&lines)?;
         self.index.dump(&mut |bytes| chunks.write(bytes))?;
@@ -274,10 +269,9 @@ impl<'a, D: Disk> BodyWriter<'a, D> {
 
     fn write(&mut self, mut bytes: &[u8]) -> std::io::Result<()> {
         while !bytes.is_empty() {
-            let (portion, remainder) =
-                bytes.split_at(bytes.len().min(WRITE_BYTES - self.chunk.len()));
-            self.chunk.extend_from_slice(portion);
-            bytes = remainder;
+            let (part, rest) = bytes.split_at(bytes.len().min(WRITE_BYTES - self.chunk.len()));
+            self.chunk.extend_from_slice(part);
+            bytes = rest;
             if self.chunk.len() == WRITE_BYTES {
                 self.flush()?;
             }

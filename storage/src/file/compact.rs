@@ -2,7 +2,7 @@
 //! its file.
 //!
 //! ```text
-//!   choose -> read a chunk -> append its live records -> ... -> emptied -> copies durable -> free
+//!   pick -> read a chunk -> append its live records -> ... -> emptied -> copies durable -> free
 //! ```
 //!
 //! # Why freeing waits for durability
@@ -25,13 +25,14 @@
 use std::io;
 use std::time::Duration;
 
+use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Instant, Mutation, Token};
 
 use super::format::{
     COMMIT_HEADER_BYTES, CommitHeader, DATA_START, Entry, Kind, Record, SegmentId, read_record,
     record_bytes, record_key,
 };
-use super::index::Location;
+use super::index::{Indexed, KeyId, Location};
 use super::log::{Append, File, OldestSegments, Priority, State};
 use super::purge::Purge;
 use super::{FileStorage, is_past, scan};
@@ -46,8 +47,7 @@ const RECORDS_PER_TICK: usize = 64;
 const CHOOSE_INTERVAL: Duration = Duration::from_millis(10);
 /// Dead bytes, as a percentage of live bytes, above which compaction starts under light write load.
 const DEAD_PERCENT_LIGHT: u64 = 20;
-/// The threshold under heavy write load. The longer a segment waits, the fewer live records it has
-/// left.
+/// The threshold under heavy write load.
 const DEAD_PERCENT_BUSY: u64 = 60;
 /// The threshold above which compaction does not pause.
 const DEAD_PERCENT_URGENT: u64 = 80;
@@ -58,9 +58,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// The write load counts as heavy if it would fill a segment within this many intervals.
 const LIGHT_INTERVALS_PER_SEGMENT: u64 = 64;
 /// Minimum compaction read rate of all shards of a node together, in bytes per second. On a 1.1
-/// GB/s disk that read at this rate and wrote at half of it, the p99 latency of a server that
-/// stored nothing was unaffected. It was 4 times higher at 125 MB/s, and 50 times higher at 245
-/// MB/s.
+/// GB/s disk, background I/O at this rate left a server's p99 latency unchanged. At 125 MB/s the
+/// p99 was 4 times higher, and at 245 MB/s 50 times higher.
 const PACE_BYTES: u64 = 64 << 20;
 /// Minimum bytes read per byte written by clients. At [`DEAD_PERCENT_BUSY`], freeing one byte
 /// requires reading 2.7.
@@ -68,6 +67,8 @@ const PACE_PER_WRITTEN: u64 = 4;
 /// Below this many reads and writes per interval, the store counts as idle and disk contention
 /// affects no client.
 const IDLE_REQUESTS_PER_INTERVAL: u64 = 50;
+/// Upper bound on the pause that a slow read causes.
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Records whose index entries are prefetched together.
 const BATCH_LEN: usize = 16;
 /// Bytes that clients may write before they are throttled.
@@ -84,8 +85,7 @@ pub(super) struct Compaction {
     is_stalled: bool,
     /// End of the current sampling interval.
     interval_end: Instant,
-    /// Client bytes written, and the count of client reads and writes, at the start of the
-    /// interval.
+    /// Client bytes written and requests served, as of the start of the interval.
     written_bytes: u64,
     request_count: u64,
     /// Client bytes written during the previous interval, and whether the store was idle then.
@@ -95,8 +95,7 @@ pub(super) struct Compaction {
     awaits_light_load: bool,
     /// Buffer of the previous chunk, reused for the next.
     buffer: Buffer,
-    /// Files without live records, each with the WAL position that must be durable before it is
-    /// freed.
+    /// Files without live records. Each is freed once the WAL is durable up to its position.
     emptied: Vec<(FileId, LogPosition)>,
 }
 
@@ -113,7 +112,6 @@ struct Work {
     stage: Stage,
 }
 
-/// A candidate file for compaction.
 #[derive(Clone, Copy)]
 struct Candidate {
     /// Bytes that must be copied.
@@ -125,14 +123,12 @@ struct Candidate {
 }
 
 enum Stage {
-    /// The next chunk must be read.
     Next,
     Reading {
         id: OpId,
         started_at: Instant,
     },
-    /// A chunk is in memory. `at` is the offset of its next record, and `end` is the end of that
-    /// record's commit.
+    /// `at` is the offset of the chunk's next record, and `end` the end of that record's commit.
     Chunk {
         bytes: Buffer,
         at: usize,
@@ -145,12 +141,10 @@ enum Stage {
 }
 
 impl Compaction {
-    /// Returns true if the operation is compaction's read.
-    pub(super) fn is_for(&self, id: OpId) -> bool {
-        matches!(&self.work, Some(Work { stage: Stage::Reading { id: read_id, .. }, .. }) if *read_id == id)
+    pub(super) fn is_for(&self, op: OpId) -> bool {
+        matches!(&self.work, Some(Work { stage: Stage::Reading { id, .. }, .. }) if *id == op)
     }
 
-    /// Returns the memory used by compaction's buffers, in bytes.
     pub(super) fn buffer_bytes(&self) -> u64 {
         let chunk = match &self.work {
             Some(Work { stage: Stage::Chunk { bytes, .. }, .. }) => bytes.capacity(),
@@ -164,7 +158,6 @@ impl Compaction {
     }
 }
 
-/// The outcome of copying one record.
 enum CopyOutcome {
     Done,
     /// The WAL temporarily accepts no records.
@@ -218,8 +211,7 @@ impl<D: Disk> FileStorage<D> {
         self.compaction.pause_until.filter(|_| !work.is_urgent && !self.log.is_full())
     }
 
-    /// Performs one step on the current file. Returns true if another step may follow in this event
-    /// loop iteration.
+    /// Returns true if another step may follow in this event loop iteration.
     fn step_compaction(&mut self, work: &mut Work) -> bool {
         match work.stage {
             Stage::Next => {
@@ -238,8 +230,6 @@ impl<D: Disk> FileStorage<D> {
         }
     }
 
-    /// Marks a file as having no live records. It is freed once the WAL is durable up to the
-    /// current position.
     fn set_emptied(&mut self, work: &Work) {
         let file = self.log.file_mut(work.file);
         if file.state != State::Sealed || file.live_bytes != 0 {
@@ -289,27 +279,18 @@ impl<D: Disk> FileStorage<D> {
             || self.log.is_freeing();
         let space = self.log.last_segment_space();
         let oldest_segments = self.log.oldest_segments();
-        let mut numbered = (0..).map(FileId).zip(&self.log.files);
-        is_in_progress
-            || numbered.any(|(number, file)| {
-                let sealed = file.filter(|it| matches!(it.state, State::Sealed | State::Closing));
-                sealed.is_some_and(|file| {
-                    let retained = self.retained(number, &file, &oldest_segments);
-                    space.is_none_or(|space| retained <= space)
-                        && gain(&file, retained) > BLOCK_BYTES as u64
-                })
-            })
+        let has_gain = |(number, file): (FileId, &File)| {
+            let retained = retained_bytes(number, file, &oldest_segments);
+            matches!(file.state, State::Sealed | State::Closing)
+                && space.is_none_or(|space| retained <= space)
+                && gain(file, retained) > BLOCK_BYTES as u64
+        };
+        is_in_progress || self.log.numbered_files().any(has_gain)
     }
 
     /// Makes the next search for a file happen immediately.
     pub(super) fn hurry_compaction(&mut self) {
         self.compaction.choose_at = Instant::ZERO;
-    }
-
-    /// Returns the bytes of a file that compaction must copy.
-    fn retained(&self, number: FileId, file: &File, oldest_segments: &OldestSegments) -> u64 {
-        let are_needed = oldest_segments.oldest_except(number) < file.tombstone_origin;
-        file.kept_bytes() + if are_needed { file.tombstone_bytes } else { 0 }
     }
 
     fn choose_file(&mut self) -> Option<Work> {
@@ -320,16 +301,14 @@ impl<D: Disk> FileStorage<D> {
         let mut best: Option<Candidate> = None;
         let mut oldest: Option<Candidate> = None;
         let mut tombstones = 0;
-        for (number, file) in self.log.files.iter().enumerate() {
-            let Some(file) = file.filter(|file| file.has_records()) else { continue };
-            let number = FileId(u32::try_from(number).expect("fewer files than 2^32"));
-            let retained = self.retained(number, &file, &oldest_segments);
+        for (number, file) in self.log.numbered_files().filter(|(_, file)| file.has_records()) {
+            let retained = retained_bytes(number, file, &oldest_segments);
             retained_sum += retained;
             tombstones += retained - file.kept_bytes();
             if file.state != State::Sealed || space.is_some_and(|space| retained > space) {
                 continue;
             }
-            let gain = gain(&file, retained);
+            let gain = gain(file, retained);
             dead += gain;
             let candidate = Candidate { retained, gain, file: number, id: file.id };
             if best.is_none_or(|best| gain > best.gain) {
@@ -369,8 +348,8 @@ impl<D: Disk> FileStorage<D> {
         Some(Work { file, id, oldest_other, offset: DATA_START, is_urgent, stage })
     }
 
-    /// Returns the client bytes written in the previous interval or in the current one, whichever
-    /// is larger.
+    /// Returns the client bytes written in the previous or the current interval, whichever is
+    /// larger. Starts a new interval if the current one has ended.
     fn recent_written_bytes(&mut self) -> u64 {
         let now = self.log.now();
         let written = self.log.counters.record_bytes;
@@ -389,7 +368,6 @@ impl<D: Disk> FileStorage<D> {
         self.compaction.written_previous.max(since)
     }
 
-    /// Returns true if the write load is light.
     fn is_load_light(&mut self) -> bool {
         self.recent_written_bytes() < self.log.segment_bytes as u64 / LIGHT_INTERVALS_PER_SEGMENT
     }
@@ -426,7 +404,7 @@ impl<D: Disk> FileStorage<D> {
         let Stage::Reading { started_at, .. } = work.stage else {
             unreachable!("a compaction read is in flight");
         };
-        let elapsed = self.log.now().saturating_since(started_at).min(Duration::from_millis(100));
+        let elapsed = self.log.now().saturating_since(started_at).min(PAUSE_MAX);
         let mut pause_until = self.log.now() + elapsed;
         if let Some(buffer) = buffer.as_ref()
             && !self.is_idle()
@@ -434,19 +412,11 @@ impl<D: Disk> FileStorage<D> {
             pause_until = pause_until.max(started_at + self.pace(buffer.len()));
         }
         self.compaction.pause_until = Some(pause_until);
-        let bytes = match (result, buffer) {
-            (Ok(()), Some(bytes)) => {
-                self.log.add_credit(bytes.len());
-                bytes
-            }
-            (result, _) => {
-                return self.quarantine(
-                    work.file,
-                    work.offset,
-                    &format!("it cannot be read: {result:?}"),
-                );
-            }
+        let (Ok(()), Some(bytes)) = (result, buffer) else {
+            let reason = format!("it cannot be read: {result:?}");
+            return self.quarantine(work.file, work.offset, &reason);
         };
+        self.log.add_credit(bytes.len());
         let Some(header) = CommitHeader::read(work.id, &bytes) else {
             return self.quarantine(work.file, work.offset, "a commit is damaged");
         };
@@ -464,14 +434,12 @@ impl<D: Disk> FileStorage<D> {
         self.compaction.work = Some(work);
     }
 
-    /// Returns the minimum time in which the shard may read `bytes`, leaving disk bandwidth for
-    /// clients.
+    /// Returns the time over which to spread a read, to leave disk bandwidth for clients.
     fn pace(&mut self, bytes: usize) -> Duration {
         let per_second = self.recent_written_bytes() * (1_000 / INTERVAL.as_millis() as u64);
         let share = PACE_BYTES / u64::from(self.range.shard_count());
-        Duration::from_nanos(
-            bytes as u64 * 1_000_000_000 / share.max(per_second * PACE_PER_WRITTEN),
-        )
+        let rate = share.max(per_second * PACE_PER_WRITTEN);
+        Duration::from_nanos(bytes as u64 * 1_000_000_000 / rate)
     }
 
     /// Excludes a corrupt file from compaction. Its readable records remain available.
@@ -514,7 +482,8 @@ impl<D: Disk> FileStorage<D> {
                 fetched_to = self.prefetch_records(&bytes[..end], at);
             }
             let Some(record) = read_record(work.id, &bytes[at..end]) else {
-                self.damaged_record(work, at);
+                self.quarantine(work.file, work.offset + at, "a record is damaged");
+                work.stage = Stage::Done;
                 return true;
             };
             let offset = u32::try_from(work.offset + at).expect("a segment has at most 64 MiB");
@@ -537,8 +506,7 @@ impl<D: Disk> FileStorage<D> {
         false
     }
 
-    /// Prefetches the index entries of the next records. Returns the offset at which those records
-    /// end.
+    /// Prefetches the index entries of the next records, and returns their end offset.
     fn prefetch_records(&self, commit: &[u8], from: usize) -> usize {
         let mut at = from;
         let next = || {
@@ -550,62 +518,47 @@ impl<D: Disk> FileStorage<D> {
         at.max(from + 1)
     }
 
-    fn damaged_record(&mut self, work: &mut Work, at: usize) {
-        work.offset += at;
-        self.quarantine(work.file, work.offset, "a record is damaged");
-        // A corrupt file is not freed.
-        work.stage = Stage::Done;
-    }
-
     /// Copies a record if it is live, or a tombstone if it may still shadow an older record.
     fn move_record(&mut self, work: &Work, record: &Record<'_>, offset: u32) -> CopyOutcome {
-        if record.header.kind == Kind::Promise {
+        let (kind, mutation) = (record.header.kind, &record.mutation);
+        if kind == Kind::Promise {
             // The header that frees this file carries the promise, as do all later headers.
             return CopyOutcome::Done;
         }
-        let mutation = &record.mutation;
-        if record.header.kind == Kind::Purge {
-            return self.move_purge_record(
-                work,
-                &scan::entry_of(record, offset as usize, &self.token_key),
-            );
+        if kind == Kind::Purge {
+            let entry = scan::entry_of(record, offset as usize, &self.token_key);
+            return self.move_purge_record(work, &entry);
         }
         let token = self.token_key.token(mutation.key);
-        if record.header.kind.has_key() && self.purges.cover(token, (work.id, offset)) {
+        if kind.has_key() && self.purges.cover(token, (work.id, offset)) {
             return CopyOutcome::Done;
         }
         let location = Location { file: work.file, offset };
         let key_id = self.key_id(token, mutation.key);
-        let indexed = self.index.find(key_id);
-        let is_indexed =
-            record.header.kind != Kind::Clear && indexed.is_some_and(|it| it.location == location);
-        let is_replaced = record.header.kind != Kind::Clear && indexed.is_some() && !is_indexed;
-        if is_replaced {
+        let indexed = self.index.find(key_id).filter(|_| kind != Kind::Clear);
+        if indexed.is_some_and(|newest| newest.location != location) {
             return CopyOutcome::Done;
         }
         let mut append = Append {
-            kind: record.header.kind,
+            kind,
             origin: None,
             mutation,
-            token: if record.header.kind.has_key() { token } else { Token::MIN },
+            token: if kind.has_key() { token } else { Token::MIN },
             fingerprint: key_id.fingerprint,
             priority: Priority::Compaction,
         };
         let mut buried = Mutation { value: None, expires_at: None, ..*mutation };
-        if is_indexed {
-            let indexed = indexed.expect("the record is indexed");
+        if let Some(indexed) = indexed {
             if indexed.is_tombstone {
-                // With `Tombstones::Keep`, the value of an expired record is freed only in the
-                // index.
+                // With `Tombstones::Keep`, an expired value is a tombstone only in the index.
                 buried.expires_at = indexed.expires_at;
                 append.kind = Kind::of_mutation(&buried);
                 append.mutation = &buried;
             }
         } else {
-            let was_value = matches!(append.kind, Kind::Value | Kind::Ended);
-            // The key has no index entry: the record has expired, or its slot has moved to other
-            // nodes.
-            let covers = append.kind != Kind::Value || is_past(mutation.expires_at, self.now);
+            // Without an index entry, the key was deleted, has expired or has moved to other nodes.
+            let was_value = matches!(kind, Kind::Value | Kind::Ended);
+            let covers = kind != Kind::Value || is_past(mutation.expires_at, self.now);
             let origin = if was_value { work.id } else { record.header.origin };
             if !covers || work.oldest_other >= origin {
                 return CopyOutcome::Done;
@@ -618,13 +571,12 @@ impl<D: Disk> FileStorage<D> {
         }
         let Ok(to) = self.log.append(&append) else { return self.stall() };
         self.compacted_bytes += record.bytes as u64;
-        if is_indexed {
-            self.repoint(key_id, indexed.expect("the record is indexed"), append.mutation, to);
+        if let Some(indexed) = indexed {
+            self.repoint(key_id, indexed, append.mutation, to);
         }
         CopyOutcome::Done
     }
 
-    /// Handles the WAL's rejection of a record.
     fn stall(&mut self) -> CopyOutcome {
         self.compaction.is_stalled = true;
         // Another file may have fewer records to copy.
@@ -643,16 +595,10 @@ impl<D: Disk> FileStorage<D> {
     }
 
     /// Updates a key's index entry to the new location of its record.
-    fn repoint(
-        &mut self,
-        key_id: super::KeyId,
-        indexed: super::Indexed,
-        mutation: &Mutation<'_>,
-        to: Location,
-    ) {
-        let payload = gridkv_cluster::mutation::payload_bytes(mutation);
+    fn repoint(&mut self, key_id: KeyId, indexed: Indexed, mutation: &Mutation<'_>, to: Location) {
+        let payload = payload_bytes(mutation);
         self.mark_dead(&indexed);
-        let moved = super::Indexed {
+        let moved = Indexed {
             location: to,
             payload_bytes: u32::try_from(payload).expect("a record fits a segment"),
             ..indexed
@@ -667,9 +613,15 @@ impl<D: Disk> FileStorage<D> {
     }
 }
 
-/// Returns the bytes reclaimed by copying `retained` bytes out of a sealed file. The table of contents
-/// and the slack that was too small for another record are excluded, because the next file needs
-/// them again. Otherwise a WAL with only live records would be compacted forever.
+/// Returns the bytes of a file that compaction must copy.
+fn retained_bytes(number: FileId, file: &File, oldest_segments: &OldestSegments) -> u64 {
+    let needs_tombstones = oldest_segments.oldest_except(number) < file.tombstone_origin;
+    file.kept_bytes() + if needs_tombstones { file.tombstone_bytes } else { 0 }
+}
+
+/// Returns the bytes reclaimed by copying `retained` bytes out of a sealed file. The table of
+/// contents and the slack that was too small for another record are excluded, because the next file
+/// needs them again. Otherwise a WAL with only live records would be compacted forever.
 fn gain(file: &File, retained: u64) -> u64 {
     let file_bytes = u64::from(file.bytes);
     if retained == 0 {

@@ -1,17 +1,16 @@
-//! The table of contents of an open segment, with one entry per record. It is stored in chunks, so
-//! that growth never reallocates and memory is freed as the chunks are written.
+//! The table of contents (TOC) of an open segment, with one entry per record. It is stored in
+//! chunks, so that growth never reallocates and memory is freed as the chunks are written.
 
 use std::collections::VecDeque;
 
+use gridkv_cluster::Version;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::format::{
     ENTRY_BYTES, Entry, Kind, SegmentId, TRAILER_BYTES, Trailer, contents_bytes, encode_trailer,
 };
 use crate::disk::{BLOCK_BYTES, Buffer};
-use gridkv_cluster::Version;
 
-/// Maximum size of a chunk.
 const CHUNK_BYTES_MAX: usize = 256 << 10;
 /// Typical number of chunks per segment. A segment with many small records has more.
 const CHUNKS_PER_SEGMENT: usize = 256;
@@ -19,6 +18,7 @@ const CHUNKS_PER_SEGMENT: usize = 256;
 const _: () = assert!(CHUNK_BYTES_MAX.is_multiple_of(BLOCK_BYTES));
 
 /// The entries of a segment's records, in order. An entry may span two chunks.
+#[derive(Default)]
 pub(super) struct Contents {
     chunks: VecDeque<Buffer>,
     chunk_bytes: usize,
@@ -34,16 +34,9 @@ impl Contents {
     pub(super) fn new(file_bytes: usize) -> Self {
         let chunk_bytes = (file_bytes / CHUNKS_PER_SEGMENT).next_multiple_of(BLOCK_BYTES);
         let chunk_bytes = chunk_bytes.clamp(BLOCK_BYTES, CHUNK_BYTES_MAX);
-        Self {
-            chunks: VecDeque::new(),
-            chunk_bytes,
-            count: 0,
-            purge_count: 0,
-            checksum: Box::new(Xxh3::new()),
-        }
+        Self { chunk_bytes, ..Self::default() }
     }
 
-    /// Adds a record's entry.
     pub(super) fn push(&mut self, entry: &Entry) {
         let full_count = self.full_count();
         self.extend(&entry.encode());
@@ -54,7 +47,6 @@ impl Contents {
         }
     }
 
-    /// Returns the number of chunks that are full.
     fn full_count(&self) -> usize {
         let is_last_full = self.chunks.back().is_some_and(|it| it.len() == self.chunk_bytes);
         self.chunks.len().saturating_sub(usize::from(!is_last_full))
@@ -87,7 +79,6 @@ impl Contents {
         Trailer { count, data_end, purge_count, version_max }
     }
 
-    /// Returns the memory used by the entries, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.chunks.iter().map(Buffer::capacity).sum()
     }

@@ -13,12 +13,12 @@ pub enum OpenFailure {
         /// Name of the file.
         file: String,
         /// The underlying error.
-        #[source]
         source: io::Error,
     },
     /// The file has a format that this version cannot read.
     #[error(
-        "{file} has format {format}, but this version reads formats {FORMAT_MIN} to {FORMAT}: use the version that wrote it"
+        "{file} has format {format}, but this version reads formats {FORMAT_MIN} to {FORMAT}: use \
+         the version that wrote it"
     )]
     UnknownFormat {
         /// Name of the file.
@@ -28,7 +28,8 @@ pub enum OpenFailure {
     },
     /// The segment size is invalid; the index could not address the records.
     #[error(
-        "the segment size must be a power of two from {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX} bytes, not {bytes}"
+        "the segment size must be a power of two from {SEGMENT_BYTES_MIN} to {SEGMENT_BYTES_MAX} \
+         bytes, not {bytes}"
     )]
     SegmentBytes {
         /// The requested size, in bytes.
@@ -36,7 +37,8 @@ pub enum OpenFailure {
     },
     /// The length of a file differs from the length in its header.
     #[error(
-        "{file} has {found} bytes instead of {expected}: it was truncated, or belongs to another store"
+        "{file} has {found} bytes instead of {expected}: it was truncated, or belongs to another \
+         store"
     )]
     Size {
         /// Name of the file.

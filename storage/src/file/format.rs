@@ -25,7 +25,7 @@
 //!                                   +--------+--------+--------+--------+--------+
 //!                                   24       28       32              40     44     48
 //!                                   +--------+--------+---------------+------+------+
-//!                                   | durable| durable| highest       | node | seal-| records, then
+//!                                   | durable| durable| highest       | node | seal-| records and
 //!                                   | segment| offset | timestamp     |      | ed   | zero padding
 //!                                   +--------+--------+---------------+------+------+
 //!
@@ -77,7 +77,7 @@ use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, Version, WallTime};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub(crate) use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_segment_size};
-use crate::disk::{BLOCK_BYTES, Buffer};
+use crate::disk::{BLOCK_BYTES, Buffer, zeroed};
 
 /// The format version that this build writes, and the newest that it reads.
 pub(crate) const FORMAT: u32 = 5;
@@ -90,20 +90,15 @@ pub(crate) const GRANULE_BYTES: usize = 8;
 pub(crate) const HEADER_COUNT: usize = 2;
 /// Offset of the first commit.
 pub(crate) const DATA_START: usize = HEADER_COUNT * BLOCK_BYTES;
-/// Size of a commit's header.
 pub(crate) const COMMIT_HEADER_BYTES: usize = 48;
-/// Size of a record's header.
 pub(crate) const RECORD_HEADER_BYTES: usize = 12;
-/// Size of one entry in the table of contents.
+/// Size of one entry in the table of contents (TOC).
 pub(crate) const ENTRY_BYTES: usize = 36;
-/// Size of the trailer.
 pub(crate) const TRAILER_BYTES: usize = 64;
 
 const SEGMENT_MAGIC: u64 = u64::from_le_bytes(*b"GridKVsg");
 const TRAILER_MAGIC: u64 = u64::from_le_bytes(*b"GridKVtr");
-/// Size of the segment's header.
 const SEGMENT_HEADER_BYTES: usize = 96;
-/// Size of a record's origin.
 const ORIGIN_BYTES: usize = 4;
 
 const _: () = assert!(COMMIT_HEADER_BYTES.is_multiple_of(GRANULE_BYTES));
@@ -115,27 +110,26 @@ const _: () = assert!(SEGMENT_HEADER_BYTES <= BLOCK_BYTES);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct SegmentId(pub(crate) u32);
 
-/// The type of a WAL record.
+/// A location in the WAL: a segment and an offset within it.
+pub(crate) type LogLocation = (SegmentId, u32);
+
+/// The type of a WAL record. The discriminant is its code on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A value of a key.
-    Value,
-    /// The deletion of a key.
-    Tombstone,
+    Value = 1,
+    Tombstone = 2,
     /// The removal of all keys up to this version.
-    Clear,
+    Clear = 3,
     /// A promise that the shard accepts no version up to this one, except from the proposer that
     /// received the promise.
-    Promise,
+    Promise = 4,
     /// An expired record whose value was freed.
-    Ended,
-    /// A purge of all records of a token range that precede a WAL location. See
-    /// [`super::purge`].
-    Purge,
+    Ended = 5,
+    /// A [purge](super::purge) of all records of a token range that precede a WAL location.
+    Purge = 6,
 }
 
 impl Kind {
-    /// Returns the kind of record that stores a mutation.
     pub(crate) const fn of_mutation(mutation: &Mutation<'_>) -> Self {
         match (mutation.value, mutation.expires_at) {
             (Some(_), _) => Self::Value,
@@ -144,24 +138,11 @@ impl Kind {
         }
     }
 
-    const fn code(self) -> u32 {
-        match self {
-            Self::Value => 1,
-            Self::Tombstone => 2,
-            Self::Clear => 3,
-            Self::Promise => 4,
-            Self::Ended => 5,
-            Self::Purge => 6,
-        }
-    }
-
-    /// Returns true if the record must be kept as long as an older record that it shadows may
-    /// exist.
+    /// Returns true if the record must be kept while an older record that it shadows may exist.
     pub(crate) const fn covers(self) -> bool {
         matches!(self, Self::Tombstone | Self::Clear | Self::Purge)
     }
 
-    /// Returns true if the record belongs to a key.
     pub(crate) const fn has_key(self) -> bool {
         matches!(self, Self::Value | Self::Tombstone | Self::Ended)
     }
@@ -217,8 +198,7 @@ pub(crate) const fn record_bytes_max(payload_bytes: usize) -> usize {
     record_bytes(payload_bytes + ORIGIN_BYTES)
 }
 
-/// Returns the size of the table of contents for `count` records, including the trailer and
-/// padding.
+/// Returns the size of the TOC for `count` records, including the trailer and padding.
 pub(crate) const fn contents_bytes(count: usize) -> usize {
     (count * ENTRY_BYTES + TRAILER_BYTES).next_multiple_of(BLOCK_BYTES)
 }
@@ -238,53 +218,44 @@ pub(crate) struct SegmentHeader {
     pub(crate) token_key: u64,
     pub(crate) file_bytes: u32,
     /// In the first segment of a run, the location at which the preceding WAL ends.
-    pub(crate) before: Option<(SegmentId, u32)>,
+    pub(crate) before: Option<LogLocation>,
 }
 
 /// The result of parsing a header block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FirstBlock {
-    /// A valid header.
     Header(SegmentHeader),
     /// Zeros: the file was never used.
     Blank,
     /// A header with an unsupported format version.
     Unknown(u32),
-    /// Any other bytes.
     Damaged,
 }
 
 impl SegmentHeader {
     /// Encodes both copies of the header as the first blocks of a file.
     pub(crate) fn encode(&self) -> Buffer {
-        let mut blocks = Buffer::with_capacity(DATA_START);
-        blocks.extend_from_slice(&[0; 8]);
-        blocks.extend_from_slice(&SEGMENT_MAGIC.to_le_bytes());
-        blocks.extend_from_slice(&FORMAT.to_le_bytes());
-        blocks.extend_from_slice(&self.segment.map_or(u32::MAX, |it| it.0).to_le_bytes());
-        for version in [self.version_max, self.floor, self.promised] {
-            blocks.extend_from_slice(&version.timestamp.0.to_le_bytes());
-            blocks.extend_from_slice(&u64::from(version.node.0).to_le_bytes());
-        }
-        blocks.extend_from_slice(&self.token_key.to_le_bytes());
-        blocks.extend_from_slice(&self.file_bytes.to_le_bytes());
+        let mut blocks = zeroed(DATA_START);
+        let header = &mut blocks[..SEGMENT_HEADER_BYTES];
+        header[8..16].copy_from_slice(&SEGMENT_MAGIC.to_le_bytes());
+        header[16..20].copy_from_slice(&FORMAT.to_le_bytes());
+        header[20..24].copy_from_slice(&self.segment.map_or(u32::MAX, |it| it.0).to_le_bytes());
+        write_version(&mut header[24..40], self.version_max);
+        write_version(&mut header[40..56], self.floor);
+        write_version(&mut header[56..72], self.promised);
+        header[72..80].copy_from_slice(&self.token_key.to_le_bytes());
+        header[80..84].copy_from_slice(&self.file_bytes.to_le_bytes());
         // Segments are numbered from 1, so zero means none.
         let (segment, offset) = self.before.unwrap_or_default();
-        blocks.extend_from_slice(&segment.0.to_le_bytes());
-        blocks.extend_from_slice(&offset.to_le_bytes());
-        blocks.resize(SEGMENT_HEADER_BYTES, 0);
-        let sum = xxh3_64(&blocks[8..]);
-        blocks[..8].copy_from_slice(&sum.to_le_bytes());
-        let copy: [u8; SEGMENT_HEADER_BYTES] =
-            blocks[..].try_into().expect("a header has this size");
-        blocks.resize(BLOCK_BYTES, 0);
-        blocks.extend_from_slice(&copy);
-        blocks.resize(DATA_START, 0);
+        header[84..88].copy_from_slice(&segment.0.to_le_bytes());
+        header[88..92].copy_from_slice(&offset.to_le_bytes());
+        let sum = xxh3_64(&header[8..]);
+        header[..8].copy_from_slice(&sum.to_le_bytes());
+        blocks.copy_within(..SEGMENT_HEADER_BYTES, BLOCK_BYTES);
         blocks
     }
 }
 
-/// Parses a block that should hold a header.
 pub(crate) fn first_block(block: &[u8]) -> FirstBlock {
     if block.iter().all(|byte| *byte == 0) {
         return FirstBlock::Blank;
@@ -312,7 +283,7 @@ pub(crate) fn first_block(block: &[u8]) -> FirstBlock {
     })
 }
 
-/// Encodes a version into a 16-byte field. The inverse is [`version_at`].
+/// Encodes a version into the first 10 bytes of a field. The inverse is [`version_at`].
 pub(in crate::file) fn write_version(bytes: &mut [u8], version: Version) {
     bytes[..8].copy_from_slice(&version.timestamp.0.to_le_bytes());
     bytes[8..10].copy_from_slice(&version.node.0.to_le_bytes());
@@ -331,7 +302,7 @@ pub(crate) struct CommitHeader {
     pub(crate) bytes: u32,
     pub(crate) record_count: u32,
     /// Segment and offset up to which the WAL was durable when the commit was written.
-    pub(crate) durable: (SegmentId, u32),
+    pub(crate) durable: LogLocation,
     /// The highest version in the WAL so far.
     pub(crate) version_max: Version,
     /// All segments before this one were sealed.
@@ -353,8 +324,7 @@ impl CommitHeader {
         header[20..24].copy_from_slice(&self.record_count.to_le_bytes());
         header[24..28].copy_from_slice(&self.durable.0.0.to_le_bytes());
         header[28..32].copy_from_slice(&self.durable.1.to_le_bytes());
-        header[32..40].copy_from_slice(&self.version_max.timestamp.0.to_le_bytes());
-        header[40..42].copy_from_slice(&self.version_max.node.0.to_le_bytes());
+        write_version(&mut header[32..44], self.version_max);
         header[44..48].copy_from_slice(&self.sealed_before.0.to_le_bytes());
         let sum = checksum(&header[8..], segment);
         header[..8].copy_from_slice(&sum.to_le_bytes());
@@ -375,6 +345,7 @@ impl CommitHeader {
             sealed_before: SegmentId(u32_at(header, 44)),
         })
     }
+
     /// Returns true if bytes without a valid header look like a corrupted header of commit `index`,
     /// meaning that one field is damaged and the others match. A torn write cannot look like this,
     /// because a header lies within one disk sector.
@@ -407,8 +378,7 @@ const KIND_MASK: u32 = 7;
 /// Flag for a record that ends with an origin.
 const HAS_ORIGIN: u32 = 1 << 31;
 
-/// Appends a record to a commit. The commit's length is a multiple of the granule before and after
-/// the call.
+/// Appends a record to a commit, and pads the commit to a multiple of the granule.
 pub(crate) fn append_record(
     segment: SegmentId,
     header: RecordHeader,
@@ -423,7 +393,7 @@ pub(crate) fn append_record(
     assert!(archive_bytes <= ARCHIVE_MASK);
     let has_origin = header.kind.covers() && header.origin != segment;
     let packed = archive_bytes
-        | header.kind.code() << ARCHIVE_BITS
+        | (header.kind as u32) << ARCHIVE_BITS
         | if has_origin { HAS_ORIGIN } else { 0 };
     commit.extend_from_slice(&[0; 4]);
     commit.extend_from_slice(&packed.to_le_bytes());
@@ -447,16 +417,13 @@ fn record_checksum(bytes: &[u8], segment: SegmentId) -> u32 {
 /// A parsed WAL record.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Record<'a> {
-    /// The fields other than the mutation.
     pub(crate) header: RecordHeader,
-    /// The mutation, borrowed from the parsed bytes.
     pub(crate) mutation: Mutation<'a>,
     /// Size including padding.
     pub(crate) bytes: usize,
 }
 
-/// Returns the unpadded end offsets of a record's archive and of the record itself, according to
-/// its header.
+/// Returns the unpadded end offsets of a record's archive and of the record itself.
 fn record_ends(header: &[u8]) -> (usize, usize) {
     let packed = u32_at(header, 4);
     let archive_end = RECORD_HEADER_BYTES + (packed & ARCHIVE_MASK) as usize;
@@ -537,7 +504,6 @@ const _: () = assert!(SEGMENT_BYTES_MAX <= PAYLOAD_BYTES_MAX);
 const _: () = assert!(SEGMENT_BYTES_MAX <= ARCHIVE_MASK as usize);
 
 impl Entry {
-    /// Encodes the entry.
     pub(crate) fn encode(&self) -> [u8; ENTRY_BYTES] {
         let extra = match self.kind {
             Kind::Value | Kind::Ended => self.expires_at.map_or(0, WallTime::as_millis),
@@ -545,7 +511,7 @@ impl Entry {
         };
         assert!(self.payload_bytes <= PAYLOAD_MASK);
         let packed_size = self.payload_bytes
-            | self.kind.code() << PAYLOAD_BITS
+            | (self.kind as u32) << PAYLOAD_BITS
             | if self.expires_at.is_some() { HAS_EXPIRY } else { 0 };
         let mut bytes = [0; ENTRY_BYTES];
         bytes[..8].copy_from_slice(&self.token.0.to_le_bytes());
@@ -600,7 +566,7 @@ pub(crate) struct Trailer {
     pub(crate) version_max: Version,
 }
 
-/// Encodes the trailer for a table of contents whose entries hash to `entries_sum`.
+/// Encodes the trailer, given the hash of the TOC entries that precede it.
 pub(crate) fn encode_trailer(
     segment: SegmentId,
     trailer: &Trailer,
@@ -631,8 +597,7 @@ pub(crate) fn read_trailer(segment: SegmentId, tail: &[u8]) -> Option<Trailer> {
     })
 }
 
-/// Parses the table of contents from the last [`contents_bytes`] of a file. Returns `None` if it is
-/// corrupt.
+/// Parses the TOC from the last [`contents_bytes`] of a file. Returns `None` if it is corrupt.
 pub(crate) fn read_contents(
     segment: SegmentId,
     tail: &[u8],

@@ -4,7 +4,7 @@
 //! ```text
 //!   get ---> cache --(miss)--> index --> still in memory? --> on disk: load, then get again
 //!   apply -> version check in the index -> WAL append -> index -> cache
-//!   turn --> write the next group commit; process completed reads; compact
+//!   tick --> write the next group commit; process completed reads; compact
 //! ```
 //!
 //! | module | responsibility |
@@ -12,7 +12,7 @@
 //! | `format` | the on-disk format of a segment |
 //! | `log` | appends, group commit, segment files |
 //! | `index` | the location of each key's record, in 26 bytes per key |
-//! | `accepted` | the replication interface: tombstones, full mutations, promises |
+//! | `replication` | the replication interface: tombstones, full mutations, promises |
 //! | `purge` | purging the records of slots that have moved away |
 //! | `reads` | loading records into memory |
 //! | `recover` | recovery from the files of a directory |
@@ -87,8 +87,8 @@ pub use self::recover::{Damage, Recovered};
 use self::scan_reads::ScanReads;
 use self::scrub::Scrub;
 use crate::backend::{
-    DiskOptions, Durability, Entry, Error, Keyspace as _, LogPosition, Lookup, Observer, Options,
-    Record, RemovalCause, Storage, StoreEvent, Tombstones,
+    DiskOptions, Durability, Error, Keyspace as _, LogPosition, Lookup, Observer, Options, Record,
+    RemovalCause, Storage, StoreEvent, Tombstones,
 };
 use crate::directory::LSM_DIRECTORY;
 pub use crate::directory::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, is_segment_size};
@@ -155,15 +155,13 @@ pub struct FileStorage<D> {
     counters: Counters,
     observer: Option<Observer>,
     damaged_count: u64,
-    /// Number of regions in which an unknown number of records was lost before the store was
-    /// opened.
+    /// Number of corrupt regions in which recovery lost an unknown number of records.
     lost_count: u64,
     /// Locations of the records that reads have found corrupt, so that each is counted once.
     damaged_locations: BTreeSet<Location>,
     compacted_bytes: u64,
     /// Number of snapshots in progress. No file may be removed while it is nonzero.
     pin_count: u32,
-    /// The purged token ranges.
     purges: PurgeMap,
     /// Tombstones to drop from the index once they are durable, oldest first.
     transient_tombstones: VecDeque<(LogPosition, KeyId)>,
@@ -181,18 +179,17 @@ struct Counters {
 
 /// Opens the backend on behalf of a registry.
 pub(crate) fn open_backend(options: &Options) -> Result<Box<dyn Storage>, OpenError> {
-    let backend = |error: Box<dyn std::error::Error + Send + Sync>| OpenError::Backend(error);
     let Some(disk_options) = &options.disk else {
-        return Err(backend("the `file` backend requires a data directory".into()));
+        return Err(OpenError::Backend("the `file` backend requires a data directory".into()));
     };
     let DiskOptions { directory, io, sync_method, .. } = disk_options;
+    let fail =
+        |reason: &str| OpenError::Backend(format!("{}: {reason}", directory.display()).into());
     if directory.join(LSM_DIRECTORY).exists() {
-        let text =
-            format!("{}: its records were written by the backend `lsm`", directory.display());
-        return Err(backend(text.into()));
+        return Err(fail("its records were written by the backend `lsm`"));
     }
     let disk = DirectDisk::open(directory, io.clone(), *sync_method)
-        .map_err(|error| backend(format!("{}: {error}", directory.display()).into()))?;
+        .map_err(|error| fail(&error.to_string()))?;
     let setup = Setup {
         cache_bytes_max: disk_options.cache_bytes_max,
         durability: disk_options.durability,
@@ -201,8 +198,8 @@ pub(crate) fn open_backend(options: &Options) -> Result<Box<dyn Storage>, OpenEr
         directory: directory.display().to_string(),
         space: disk_options.space.clone(),
     };
-    let opened = FileStorage::open(disk, setup, options, WallTime::EPOCH);
-    let (store, recovered) = opened.map_err(|error| backend(error.into()))?;
+    let (store, recovered) = FileStorage::open(disk, setup, options, WallTime::EPOCH)
+        .map_err(|error| OpenError::Backend(error.into()))?;
     if recovered.segment_count > 0 {
         tracing::info!(
             directory = %directory.display(),
@@ -224,11 +221,8 @@ impl<D: Disk> FileStorage<D> {
         KeyId { position: self.range.position(token), fingerprint }
     }
 
-    /// Returns the index entry of the key's live record.
     fn find_live(&self, key_id: KeyId, now: WallTime) -> Option<Indexed> {
-        let indexed = self.index.find(key_id)?;
-        let is_live = !indexed.is_tombstone && !is_past(indexed.expires_at, now);
-        is_live.then_some(indexed)
+        self.index.find(key_id).filter(|indexed| indexed.is_live(now))
     }
 
     /// Returns the record of an index entry if it is loaded or still in a write buffer. Does not
@@ -290,7 +284,7 @@ impl<D: Disk> FileStorage<D> {
             is_tombstone: is_dead,
         };
         if is_dead {
-            self.cache.forget(token, mutation.key);
+            self.cache.remove_record(token, mutation.key);
         } else {
             self.cache.put_record(token, mutation, now);
         }
@@ -308,28 +302,51 @@ impl<D: Disk> FileStorage<D> {
     /// Removes durable tombstones from the index.
     fn drop_durable_tombstones(&mut self) {
         let durable = self.log.durable();
-        while let Some(&(at, key_id)) = self.transient_tombstones.front() {
-            if at > durable {
-                return;
-            }
+        while let Some(&(at, key_id)) = self.transient_tombstones.front()
+            && at <= durable
+        {
             self.transient_tombstones.pop_front();
-            let indexed = self.index.find(key_id).filter(|indexed| indexed.is_tombstone);
             // A key that was deleted again is handled by its later queue entry.
-            let Some(indexed) = indexed.filter(|it| self.log.unsettled(it.location).is_none())
-            else {
-                continue;
-            };
-            self.index.remove(key_id);
-            self.mark_dead(&indexed);
-            let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
-            self.log.file_mut(indexed.location.file).tombstone_bytes += bytes;
+            if let Some(indexed) = self.index.find(key_id)
+                && indexed.is_tombstone
+                && self.log.unsettled(indexed.location).is_none()
+            {
+                self.index.remove(key_id);
+                self.mark_dead(&indexed);
+                self.log.file_mut(indexed.location.file).tombstone_bytes += indexed.record_bytes();
+            }
         }
     }
 
+    /// Removes a tombstone from the index. The WAL retains it while it may shadow older records.
+    fn unindex_tombstone(&mut self, key_id: KeyId, indexed: &Indexed) {
+        self.index.remove(key_id);
+        self.mark_dead(indexed);
+        let file = self.log.file_mut(indexed.location.file);
+        file.tombstone_bytes += indexed.record_bytes();
+        if indexed.expires_at.is_some() {
+            // An expired record has no origin, so use the segment that holds it.
+            file.tombstone_origin = file.tombstone_origin.max(file.id);
+        }
+    }
+
+    /// Appends a clear or a promise. Freeing space needs both, so they have a deletion's priority.
+    fn append_marker(&mut self, kind: Kind, version: Version) -> Result<Location, Error> {
+        self.append(&Append {
+            kind,
+            origin: None,
+            mutation: &Mutation::new(b"", None, version),
+            token: Token::MIN,
+            fingerprint: 0,
+            priority: Priority::Deletion,
+        })
+    }
+
     fn append(&mut self, append: &Append<'_>) -> Result<Location, Error> {
-        let location = self.log.append(append);
-        let location =
-            location.map_err(|refusal| self.rejection_error(refusal, append.priority))?;
+        let location = self
+            .log
+            .append(append)
+            .map_err(|error| self.rejection_error(error, append.priority))?;
         // Count client writes only. Compaction appends to the WAL directly.
         self.log.counters.record_count += 1;
         self.log.counters.record_bytes += record_bytes(payload_bytes(append.mutation)) as u64;
@@ -340,8 +357,7 @@ impl<D: Disk> FileStorage<D> {
     fn rejection_error(&mut self, refusal: Refusal, priority: Priority) -> Error {
         match refusal {
             Refusal::Busy => Error::Busy(self.reads.wait_for_space()),
-            // A deletion waits for compaction, which now also accepts files that reclaim little
-            // space.
+            // A deletion waits for compaction, which now also accepts files with a small gain.
             Refusal::Full if priority == Priority::Deletion && self.can_reclaim() => {
                 self.hurry_compaction();
                 Error::Busy(self.reads.wait_for_space())
@@ -354,23 +370,20 @@ impl<D: Disk> FileStorage<D> {
     /// Accounts for a record that the index now points to.
     fn mark_live(&mut self, indexed: &Indexed) {
         self.count_live(indexed);
-        let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
         let file = self.log.file_mut(indexed.location.file);
         if indexed.is_tombstone && indexed.expires_at.is_none() {
             // The tombstone is in the index, so it counts as live and not as a WAL-only tombstone.
-            file.tombstone_bytes = file.tombstone_bytes.saturating_sub(bytes);
+            file.tombstone_bytes = file.tombstone_bytes.saturating_sub(indexed.record_bytes());
         }
     }
 
-    /// Adds a record to the live bytes of its file.
     fn count_live(&mut self, indexed: &Indexed) {
-        let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
-        self.log.file_mut(indexed.location.file).live_bytes += bytes;
+        self.log.file_mut(indexed.location.file).live_bytes += indexed.record_bytes();
     }
 
     /// Subtracts a record from the live bytes of its file.
     fn mark_dead(&mut self, indexed: &Indexed) {
-        let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
+        let bytes = indexed.record_bytes();
         let file = self.log.file_mut(indexed.location.file);
         assert!(file.live_bytes >= bytes, "live bytes cover the record");
         file.live_bytes -= bytes;
@@ -402,9 +415,8 @@ impl<D: Disk> FileStorage<D> {
                 let expired = Indexed { is_tombstone: true, ..indexed };
                 self.index.put(key_id, &expired);
                 // Compaction frees the space of the value.
-                let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
                 let file = self.log.file_mut(indexed.location.file);
-                file.expired_bytes += bytes.saturating_sub(TOMBSTONE_BYTES);
+                file.expired_bytes += indexed.record_bytes().saturating_sub(TOMBSTONE_BYTES);
             }
         }
     }
@@ -446,10 +458,8 @@ impl<D: Disk> FileStorage<D> {
         self.is_reclaiming_memory.then(|| self.log.now())
     }
 
-    /// Samples a random live record.
     fn sample_live(&mut self, now: WallTime) -> Option<(KeyId, Indexed)> {
-        let is_live =
-            |indexed: &Indexed| !indexed.is_tombstone && !is_past(indexed.expires_at, now);
+        let is_live = |indexed: &Indexed| indexed.is_live(now);
         for _ in 0..SAMPLE_ATTEMPTS_MAX {
             let drawn = self.index.draw(self.rng.u64(..), self.rng.u64(..));
             if let Some((key_id, indexed)) = drawn.filter(|(_, indexed)| is_live(indexed)) {
@@ -457,10 +467,6 @@ impl<D: Disk> FileStorage<D> {
             }
         }
         self.index.entry_from(self.rng.u64(..), self.rng.u64(..), RANDOM_SEARCH_BUDGET, is_live)
-    }
-
-    fn entry<'a>(&self, token: Token, key: &'a [u8], indexed: &Indexed) -> Entry<'a> {
-        Entry { token, key, version: indexed.version, expires_at: indexed.expires_at }
     }
 
     /// Dispatches disk completions to the components that submitted the operations.
@@ -500,10 +506,7 @@ impl<D: Disk> FileStorage<D> {
             }
         }
     }
-}
 
-impl<D: Disk> FileStorage<D> {
-    /// Returns true if the record's key is in memory.
     fn has_key(&self, key_id: KeyId, indexed: &Indexed) -> bool {
         self.key_of(key_id, indexed).is_some()
     }
@@ -520,15 +523,8 @@ impl<D: Disk> FileStorage<D> {
         let cached = self.cache.key_of_token(token).filter(|key| self.key_id(token, key) == key_id);
         cached.or_else(|| self.scan_reads.key(key_id))
     }
-
-    fn with_key(&self, key_id: KeyId, indexed: &Indexed, visit: impl FnOnce(&[u8])) {
-        if let Some(key) = self.key_of(key_id, indexed) {
-            visit(key);
-        }
-    }
 }
 
-/// Returns true if the expiry has passed.
 fn is_past(expires_at: Option<WallTime>, now: WallTime) -> bool {
     expires_at.is_some_and(|at| at <= now)
 }

@@ -15,7 +15,7 @@ use super::format::{
 };
 use super::index::Location;
 use super::log::File;
-use super::recover::{Damage, Extent, Recovered};
+use super::recover::{Damage, Extent, RECORDS, Recovered};
 use super::scan::{Scan, scan, scan_records};
 use super::survey::read;
 use super::{FileStorage, Setup};
@@ -25,10 +25,10 @@ use crate::backend::{
 };
 use crate::directory::{Directory, SnapshotInfo};
 use crate::disk::{
-    BLOCK_BYTES, DirectDisk, Disk, FileId, IoPort, SharedSpace, SyncMethod, file_of,
+    BLOCK_BYTES, Buffer, DirectDisk, Disk, FileId, IoPort, SharedSpace, SyncMethod, file_of,
 };
 
-/// Size of the cache in bytes, which is not needed without clients.
+/// A minimal cache, because an offline store serves no reads.
 const CACHE_BYTES: u64 = 64 << 10;
 
 /// The result of checking a shard.
@@ -82,7 +82,6 @@ pub enum OfflineError {
         /// Path of the directory.
         directory: String,
         /// The operating system's error.
-        #[source]
         source: std::io::Error,
     },
     /// A shard's WAL could not be read.
@@ -91,7 +90,6 @@ pub enum OfflineError {
         /// Path of the directory.
         directory: String,
         /// The reason why the shard could not be opened.
-        #[source]
         source: OpenFailure,
     },
     /// The files of a shard could not be fetched.
@@ -103,12 +101,10 @@ pub enum OfflineError {
         /// Path of the directory.
         directory: String,
         /// The reason for the rejection.
-        #[source]
         source: Error,
     },
 }
 
-/// Returns the settings of a store that is opened offline.
 fn setup(directory: &Directory, path: &Path) -> Setup {
     Setup {
         cache_bytes_max: CACHE_BYTES,
@@ -132,12 +128,11 @@ fn options(directory: &Directory, range: ShardRange) -> Options {
     }
 }
 
-fn disk(path: &Path) -> Result<DirectDisk, OfflineError> {
-    let opened = DirectDisk::open(path, IoPort::new(), SyncMethod::Dsync);
-    opened.map_err(|source| OfflineError::Disk { directory: path.display().to_string(), source })
+fn open_disk(path: &Path, method: SyncMethod) -> Result<DirectDisk, OfflineError> {
+    DirectDisk::open(path, IoPort::new(), method)
+        .map_err(|source| OfflineError::Disk { directory: path.display().to_string(), source })
 }
 
-/// Opens a shard read-only.
 pub(super) fn view(
     directory: &Directory,
     index: u16,
@@ -146,12 +141,12 @@ pub(super) fn view(
     let path = directory.shard(index);
     let range = ShardRange::new(index, directory.shard_count());
     let extent = Extent { cut, is_offline: true };
-    FileStorage::view(disk(&path)?, setup(directory, &path), &options(directory, range), extent)
+    let disk = open_disk(&path, SyncMethod::Dsync)?;
+    FileStorage::view(disk, setup(directory, &path), &options(directory, range), extent)
         .map_err(|source| OfflineError::Open { directory: path.display().to_string(), source })
 }
 
-/// Returns true if the shards of a directory contain only this backend's files, and no data of
-/// another backend.
+/// Returns true if the shards of a directory contain only this backend's files.
 #[must_use]
 pub fn has_only_logs(directory: &Directory) -> bool {
     let is_log = |entry: std::io::Result<std::fs::DirEntry>| {
@@ -169,25 +164,23 @@ pub fn has_only_logs(directory: &Directory) -> bool {
 /// not an error.
 pub fn check_shard(directory: &Directory, index: u16) -> Result<ShardReport, OfflineError> {
     let (mut store, recovered) = view(directory, index, Timestamp(u64::MAX))?;
+    let totals = store.index.totals();
+    let stats = store.log_stats().unwrap_or_default();
     let mut report = ShardReport {
         shard: index,
         segment_count: recovered.segment_count,
         torn_bytes: recovered.torn_bytes,
         damages: recovered.damages,
         version_max: store.log.version_max,
-        ..ShardReport::default()
+        key_count: totals.key_count,
+        payload_bytes: totals.payload_bytes,
+        live_bytes: stats.live_bytes,
+        disk_bytes: stats.disk_bytes,
+        record_count: 0,
     };
     for number in store.file_numbers() {
-        store.check_file(number, &mut report).map_err(|source| OfflineError::Open {
-            directory: directory.shard(index).display().to_string(),
-            source,
-        })?;
+        store.check_file(number, &mut report).map_err(|source| store.open_error(source))?;
     }
-    let totals = store.index.totals();
-    report.key_count = totals.key_count;
-    report.payload_bytes = totals.payload_bytes;
-    let stats = store.log_stats().unwrap_or_default();
-    (report.live_bytes, report.disk_bytes) = (stats.live_bytes, stats.disk_bytes);
     Ok(report)
 }
 
@@ -212,14 +205,16 @@ pub fn has_damaged_records(bytes: &[u8]) -> bool {
 impl<D: Disk> FileStorage<D> {
     /// Returns the files that hold records, in WAL order.
     pub(super) fn file_numbers(&self) -> Vec<FileId> {
-        let numbered = self.log.files.iter().enumerate();
-        let with_records = numbered.filter_map(|(number, file)| {
-            let file = file.filter(|file| file.has_records())?;
-            Some((file.id, FileId(u32::try_from(number).ok()?)))
-        });
-        let mut files: Vec<(SegmentId, FileId)> = with_records.collect();
-        files.sort_unstable();
-        files.into_iter().map(|(_, file)| file).collect()
+        let mut files: Vec<_> =
+            self.log.numbered_files().filter(|(_, file)| file.has_records()).collect();
+        files.sort_by_key(|(_, file)| file.id);
+        files.into_iter().map(|(number, _)| number).collect()
+    }
+
+    /// Reads a file up to the end of its last commit.
+    fn read_segment(&mut self, file: FileId) -> Result<(SegmentId, Buffer), OpenFailure> {
+        let File { id, data_end, .. } = *self.log.file(file);
+        Ok((id, read(&mut self.log.disk, file, 0, (data_end as usize).max(DATA_START))?))
     }
 
     /// Scans one file and adds its record count and any damage to the report.
@@ -228,38 +223,27 @@ impl<D: Disk> FileStorage<D> {
         file: FileId,
         report: &mut ShardReport,
     ) -> Result<(), OpenFailure> {
-        let (id, len) = (self.log.file(file).id, self.log.file(file).data_end as usize);
-        let bytes = read(&mut self.log.disk, file, 0, len.max(DATA_START))?;
+        let (id, bytes) = self.read_segment(file)?;
         let scanned = scan(id, &bytes, &self.token_key);
         report.record_count += scanned.entries.len() as u64;
         let name = self.log.disk.name(file);
+        let damage = |offset: usize, bytes: usize, part: &'static str| {
+            Damage::new(name.clone(), Some(id), offset, bytes, part)
+        };
         let mut holes: Vec<(usize, usize)> =
             scanned.holes.iter().map(|hole| (hole.offset, hole.bytes)).collect();
-        if scanned.end < len {
-            holes.push((scanned.end, len - scanned.end));
+        if scanned.end < bytes.len() {
+            holes.push((scanned.end, bytes.len() - scanned.end));
         }
         if holes.is_empty() && !self.contents_match(file, &bytes, &scanned)? {
-            let file_bytes = u64::from(self.log.file(file).bytes);
-            report.damages.push(Damage {
-                file: name.clone(),
-                segment: Some(id.0),
-                offset: file_bytes,
-                bytes: 0,
-                what: "the table of contents, which does not match the segment's records",
-            });
+            let part = "the table of contents, which does not match the segment's records";
+            report.damages.push(damage(self.log.file(file).bytes as usize, 0, part));
         }
         for (offset, bytes) in holes {
-            let is_reported = report.damages.iter().any(|damage| {
-                damage.file == name && damage.offset == offset as u64 && damage.what == "records"
-            });
-            if !is_reported {
-                report.damages.push(Damage {
-                    file: name.clone(),
-                    segment: Some(id.0),
-                    offset: offset as u64,
-                    bytes: bytes as u64,
-                    what: "records",
-                });
+            let is_same =
+                |it: &Damage| it.file == name && it.offset == offset as u64 && it.what == RECORDS;
+            if !report.damages.iter().any(is_same) {
+                report.damages.push(damage(offset, bytes, RECORDS));
             }
         }
         Ok(())
@@ -283,13 +267,13 @@ impl<D: Disk> FileStorage<D> {
         }
         let Some(entries) = read_contents(id, &tail) else { return Ok(true) };
         let entries: Vec<Entry> = entries.collect();
-        let store_key_id = self.token_key.id();
         let uses_store_key = matches!(
-            first_block(&bytes[..BLOCK_BYTES]), FirstBlock::Header(it) if it.token_key == store_key_id
+            first_block(&bytes[..BLOCK_BYTES]),
+            FirstBlock::Header(header) if header.token_key == self.token_key.id()
         );
         let last = entries.iter().zip(&scanned.entries).rfind(|(entry, _)| entry.kind.has_key());
         let has_tokens =
-            uses_store_key && last.is_none_or(|(entry, (_, it))| entry.token == it.token);
+            uses_store_key && last.is_none_or(|(listed, (_, actual))| listed.token == actual.token);
         // Tokens computed with another key are recomputed when a node opens the segment.
         let comparable = |entry: &Entry| match entry.kind {
             Kind::Purge => *entry,
@@ -311,15 +295,13 @@ impl<D: Disk> FileStorage<D> {
         cut: Timestamp,
         includes: &dyn Fn(&[u8]) -> bool,
         deleted: &mut Deleted,
-    ) -> Result<(), OpenFailure> {
-        let (id, len) = (self.log.file(file).id, self.log.file(file).data_end as usize);
-        let bytes = read(&mut self.log.disk, file, 0, len.max(DATA_START))?;
+    ) -> Result<(), OfflineError> {
+        let (id, bytes) = self.read_segment(file).map_err(|source| self.open_error(source))?;
         scan_records(id, &bytes, &self.token_key, &mut |offset, record: &Record<'_>| {
             let Mutation { key, version, .. } = record.mutation;
-            let location = (id, u32::try_from(offset).unwrap_or(u32::MAX));
             let is_purged = || {
                 record.header.kind.has_key()
-                    && self.purges.cover(self.token_key.token(key), location)
+                    && self.purges.cover(self.token_key.token(key), (id, offset))
             };
             if version.timestamp > cut || is_purged() {
                 return;
@@ -336,27 +318,25 @@ impl<D: Disk> FileStorage<D> {
         Ok(())
     }
 
-    /// Visits the live records of a file.
     fn visit_live(
         &mut self,
         file: FileId,
         visit: &mut dyn FnMut(&Mutation<'_>) -> Result<(), OfflineError>,
-    ) -> Result<Result<(), OfflineError>, OpenFailure> {
-        let (id, len) = (self.log.file(file).id, self.log.file(file).data_end as usize);
-        let bytes = read(&mut self.log.disk, file, 0, len.max(DATA_START))?;
+    ) -> Result<(), OfflineError> {
+        let (id, bytes) = self.read_segment(file).map_err(|source| self.open_error(source))?;
         let mut result = Ok(());
         scan_records(id, &bytes, &self.token_key, &mut |offset, record: &Record<'_>| {
             if record.header.kind != Kind::Value || result.is_err() {
                 return;
             }
             let token = self.token_key.token(record.mutation.key);
-            let location = Location { file, offset: u32::try_from(offset).unwrap_or(u32::MAX) };
+            let location = Location { file, offset };
             let stored = self.index.find(self.key_id(token, record.mutation.key));
             if stored.is_some_and(|stored| stored.location == location && !stored.is_tombstone) {
                 result = visit(&record.mutation);
             }
         });
-        Ok(result)
+        result
     }
 }
 
@@ -387,8 +367,7 @@ impl Window {
         if is_before { Self { cleared: self.cleared.max(cleared), ..self } } else { self }
     }
 
-    /// Returns the window of a set of snapshots that were taken together, or `None` if the set is
-    /// empty.
+    /// Returns the window of snapshots that were taken together, or `None` if there are none.
     pub fn of<'n>(snapshots: impl IntoIterator<Item = &'n SnapshotInfo>) -> Option<Self> {
         snapshots.into_iter().fold(None, |window, snapshot| {
             let cleared = snapshot.part.as_ref().map_or(Version::ZERO, |part| part.cleared);
@@ -410,7 +389,7 @@ pub fn restore(
     to: &Directory,
     method: SyncMethod,
 ) -> Result<Restored, OfflineError> {
-    let shards = from.iter().flat_map(|it| (0..it.shard_count()).map(move |index| (it, index)));
+    let shards = from.iter().flat_map(|dir| (0..dir.shard_count()).map(move |index| (dir, index)));
     let shards: Vec<(&Directory, u16)> = shards.collect();
     let source = Source {
         shard_count: shards.len(),
@@ -480,7 +459,10 @@ impl<D: Disk> Source<'_, D> {
         let mut targets = Targets::open(to, method)?;
         let (mut restored, promised) =
             self.visit(window, &mut |mutation| targets.write(mutation))?;
-        (restored.key_count, restored.payload_bytes) = targets.totals();
+        for stats in targets.shards.iter().map(|target| target.store.stats()) {
+            restored.key_count += stats.key_count;
+            restored.payload_bytes += stats.payload_bytes;
+        }
         targets.close(promised)?;
         Ok(restored)
     }
@@ -499,8 +481,7 @@ impl<D: Disk> Source<'_, D> {
             let (mut store, _) = (self.view)(number)?;
             for file in store.file_numbers() {
                 let includes = |key: &[u8]| (self.includes)(number, key);
-                let collected = store.collect_deleted(file, cut, &includes, &mut deleted);
-                collected.map_err(|source| store.open_error(source))?;
+                store.collect_deleted(file, cut, &includes, &mut deleted)?;
             }
         }
         for number in 0..self.shard_count {
@@ -511,13 +492,12 @@ impl<D: Disk> Source<'_, D> {
             restored.read_shard_count += 1;
             restored.read_record_count += missing_count;
             for file in store.file_numbers() {
-                let visited = store.visit_live(file, &mut |mutation| {
+                store.visit_live(file, &mut |mutation| {
                     missing_count = missing_count.saturating_sub(1);
                     let should_visit =
                         (self.includes)(number, mutation.key) && !deleted.covers(mutation);
                     if should_visit { visit(mutation) } else { Ok(()) }
-                });
-                visited.map_err(|source| store.open_error(source))??;
+                })?;
             }
             restored.missing_count += missing_count;
             tracing::info!(
@@ -539,7 +519,6 @@ struct Deleted {
 }
 
 impl Deleted {
-    /// Returns true if a deletion or a flush supersedes the mutation.
     fn covers(&self, mutation: &Mutation<'_>) -> bool {
         let deleted = self.keys.get(mutation.key).copied().unwrap_or_default();
         mutation.version <= deleted.max(self.cleared)
@@ -547,34 +526,30 @@ impl Deleted {
 }
 
 /// The shards of a directory that is being filled.
-pub(super) struct Targets {
+struct Targets {
     shards: Vec<Target>,
     token_key: TokenKey,
 }
 
 impl Targets {
-    pub(super) fn open(to: &Directory, method: SyncMethod) -> Result<Self, OfflineError> {
+    fn open(to: &Directory, method: SyncMethod) -> Result<Self, OfflineError> {
         let shards = (0..to.shard_count()).map(|index| Target::open(to, index, method));
         Ok(Self { shards: shards.collect::<Result<_, _>>()?, token_key: to.token_key() })
     }
 
-    /// Returns the number of keys, and the bytes of keys and values.
-    fn totals(&self) -> (u64, u64) {
-        let stats = self.shards.iter().map(|target| target.store.stats());
-        stats.fold((0, 0), |(keys, bytes), it| (keys + it.key_count, bytes + it.payload_bytes))
-    }
-
-    pub(super) fn write(&mut self, mutation: &Mutation<'_>) -> Result<(), OfflineError> {
+    fn write(&mut self, mutation: &Mutation<'_>) -> Result<(), OfflineError> {
         let token = self.token_key.token(mutation.key);
-        let count = u16::try_from(self.shards.len()).expect("shards are no more than slots");
-        let shard = ShardRange::owner(token, count);
-        self.shards[usize::from(shard.0)].write(token, mutation)
+        let count = u16::try_from(self.shards.len()).expect("the shard count fits in u16");
+        let shard = &mut self.shards[usize::from(ShardRange::owner(token, count).0)];
+        shard.append(|store| store.apply(token, mutation, WallTime::EPOCH).map(|_| ()))
     }
 
     /// Makes each shard promise the highest version that any source promised, and closes it. Every
     /// shard needs the promise because one source shard may hold tokens of all new shards.
-    pub(super) fn close(mut self, promised: Version) -> Result<(), OfflineError> {
-        self.shards.iter_mut().try_for_each(|target| target.promise(promised))?;
+    fn close(mut self, promised: Version) -> Result<(), OfflineError> {
+        self.shards
+            .iter_mut()
+            .try_for_each(|shard| shard.append(|store| store.promise(promised)))?;
         self.shards.iter_mut().try_for_each(Target::close)
     }
 }
@@ -582,46 +557,35 @@ impl Targets {
 /// A shard that is being filled.
 struct Target {
     store: FileStorage<DirectDisk>,
-    directory: String,
 }
 
 impl Target {
     fn open(to: &Directory, index: u16, method: SyncMethod) -> Result<Self, OfflineError> {
         let path = to.shard(index);
-        let directory = path.display().to_string();
-        let opened = DirectDisk::open(&path, IoPort::new(), method);
-        let disk =
-            opened.map_err(|source| OfflineError::Disk { directory: directory.clone(), source })?;
+        let disk = open_disk(&path, method)?;
         let range = ShardRange::new(index, to.shard_count());
-        let opened =
-            FileStorage::open(disk, setup(to, &path), &options(to, range), WallTime::EPOCH);
-        match opened {
-            Ok((store, _)) => Ok(Self { store, directory }),
-            Err(source) => Err(OfflineError::Open { directory, source }),
+        match FileStorage::open(disk, setup(to, &path), &options(to, range), WallTime::EPOCH) {
+            Ok((store, _)) => Ok(Self { store }),
+            Err(source) => {
+                Err(OfflineError::Open { directory: path.display().to_string(), source })
+            }
         }
     }
 
-    fn write(&mut self, token: Token, mutation: &Mutation<'_>) -> Result<(), OfflineError> {
-        self.append(&mut |store| store.apply(token, mutation, WallTime::EPOCH).map(|_| ()))
+    fn write_error(&self, source: Error) -> OfflineError {
+        OfflineError::Write { directory: self.store.directory.clone(), source }
     }
 
-    fn promise(&mut self, through: Version) -> Result<(), OfflineError> {
-        self.append(&mut |store| store.promise(through))
-    }
-
-    /// Calls `append`, waiting and retrying while the store is busy.
+    /// Calls `write`, waiting and retrying while the store is busy.
     fn append(
         &mut self,
-        append: &mut dyn FnMut(&mut FileStorage<DirectDisk>) -> Result<(), Error>,
+        write: impl Fn(&mut FileStorage<DirectDisk>) -> Result<(), Error>,
     ) -> Result<(), OfflineError> {
         loop {
-            match append(&mut self.store) {
+            match write(&mut self.store) {
                 Ok(()) => break,
                 Err(Error::Busy(_)) => self.wait(),
-                Err(source) => {
-                    let directory = self.directory.clone();
-                    return Err(OfflineError::Write { directory, source });
-                }
+                Err(source) => return Err(self.write_error(source)),
             }
         }
         self.store.turn(Instant::ZERO);
@@ -638,13 +602,11 @@ impl Target {
 
     fn close(&mut self) -> Result<(), OfflineError> {
         self.store.close();
+        if self.store.has_failed() {
+            return Err(self.write_error(Error::LogFailed));
+        }
         // A WAL that is out of space has not failed, but its last records are still unwritten.
         let is_durable = self.store.durable() >= self.store.appended();
-        let source = match self.store.has_failed() {
-            false if is_durable => return Ok(()),
-            false => Error::DiskFull,
-            true => Error::LogFailed,
-        };
-        Err(OfflineError::Write { directory: self.directory.clone(), source })
+        if is_durable { Ok(()) } else { Err(self.write_error(Error::DiskFull)) }
     }
 }

@@ -15,9 +15,9 @@ use crate::disk::SyncMethod;
 /// The slots to restore from one snapshot.
 #[derive(Clone, Copy, Debug)]
 pub struct Portion<'a> {
-    /// The snapshot.
+    /// Directory of the snapshot. The files of a shard need not exist until they are fetched.
     pub snapshot: &'a Directory,
-    /// The slots.
+    /// Records of all other slots are skipped.
     pub slots: &'a BTreeSet<Slot>,
 }
 
@@ -29,9 +29,9 @@ impl Portion<'_> {
     }
 }
 
-/// Fills a new directory with the merged records of the portions, restricted to a window.
+/// Fills a new directory with the merged records of the sources, restricted to a window.
 ///
-/// `fetch` is called with the portion's index and the shard's index before each read of a shard. No
+/// `fetch` is called with the source's index and the shard's index before each read of a shard. No
 /// other shard is open during the call.
 ///
 /// # Errors
@@ -44,17 +44,17 @@ pub fn restore_portions(
     to: &Directory,
     method: SyncMethod,
 ) -> Result<Restored, OfflineError> {
-    let numbered = from.iter().enumerate();
-    let shards =
-        numbered.flat_map(|(at, it)| it.shards().into_iter().map(move |index| (at, index)));
-    let shards: Vec<(usize, u16)> = shards.collect();
+    let mut shards: Vec<(usize, u16)> = Vec::new();
+    for (index, source) in from.iter().enumerate() {
+        shards.extend(source.shards().into_iter().map(|shard| (index, shard)));
+    }
     let source = Source {
         shard_count: shards.len(),
         are_replicas: from.len() > 1,
         view: &|number| {
-            let (at, index) = shards[number];
-            fetch(at, index).map_err(OfflineError::Fetch)?;
-            view(from[at].snapshot, index, window.cut)
+            let (index, shard) = shards[number];
+            fetch(index, shard).map_err(OfflineError::Fetch)?;
+            view(from[index].snapshot, shard, window.cut)
         },
         includes: &|number, key| from[shards[number].0].slots.contains(&Slot::of(key)),
     };

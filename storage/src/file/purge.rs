@@ -17,7 +17,7 @@ use gridkv_cluster::{Mutation, NodeId, Timestamp, Token, Version};
 
 use super::FileStorage;
 use super::failure::OpenFailure;
-use super::format::{Entry, Kind, SegmentId, read_contents, u32_at, u64_at};
+use super::format::{Entry, Kind, LogLocation, SegmentId, read_contents, u32_at, u64_at};
 use super::log::{Append, Priority, Refusal};
 use super::recover::contents_range;
 use super::scan::scan;
@@ -29,9 +29,6 @@ const KEY_BYTES: usize = 12;
 /// Obsolete boundaries are not pruned while the map has fewer entries than this.
 const PRUNE_STEPS_MIN: usize = 1_024;
 
-/// A location in the WAL: a segment and an offset within it.
-type LogLocation = (SegmentId, u32);
-
 /// A purge of all records in a token range that precede a WAL location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Purge {
@@ -41,7 +38,7 @@ pub(super) struct Purge {
 }
 
 impl Purge {
-    /// Decodes the table of contents entry of a purge record.
+    /// Decodes the TOC entry of a purge record, which reuses the fields of an ordinary entry.
     pub(super) const fn of_entry(entry: &Entry) -> Self {
         let segment = SegmentId(entry.origin.0.saturating_sub(1));
         Self {
@@ -72,8 +69,7 @@ impl Purge {
 /// All purges of a WAL, indexed by token.
 #[derive(Debug, Default)]
 pub(super) struct PurgeMap {
-    /// A step function: from each token up to the next entry, records before this location are
-    /// purged.
+    /// A step function: from each token up to the next, records before the location are purged.
     steps: BTreeMap<Token, LogLocation>,
     /// The highest of these locations. Most records come after it.
     location_max: LogLocation,
@@ -137,23 +133,23 @@ impl PurgeMap {
 }
 
 impl<D: Disk> FileStorage<D> {
-    /// Loads the purge records of the sealed segments. Must run before any other record is
-    /// recovered.
-    pub(super) fn load_purges<'f>(
+    /// Loads the purge records of sealed segments. Must run before other records are recovered.
+    pub(super) fn load_purges<'s>(
         &mut self,
-        found: impl Iterator<Item = &'f SurveyedSegment>,
+        segments: impl Iterator<Item = &'s SurveyedSegment>,
     ) -> Result<(), OpenFailure> {
-        let has_purges =
-            |it: &&SurveyedSegment| it.trailer.as_ref().is_some_and(|it| it.purge_count > 0);
-        for found in found.filter(has_purges) {
-            let (file, offset, len) = contents_range(found);
+        for segment in segments {
+            if segment.trailer.is_none_or(|trailer| trailer.purge_count == 0) {
+                continue;
+            }
+            let (file, offset, len) = contents_range(segment);
             let bytes = read(&mut self.log.disk, file, offset, len)?;
-            if let Some(entries) = read_contents(found.id, &bytes) {
+            if let Some(entries) = read_contents(segment.id, &bytes) {
                 entries.for_each(|entry| self.purges.take(&entry));
                 continue;
             }
-            let bytes = read(&mut self.log.disk, file, 0, found.bytes)?;
-            let scanned = scan(found.id, &bytes, &self.token_key);
+            let bytes = read(&mut self.log.disk, file, 0, segment.bytes)?;
+            let scanned = scan(segment.id, &bytes, &self.token_key);
             scanned.entries.iter().for_each(|(_, entry)| self.purges.take(entry));
         }
         Ok(())

@@ -4,17 +4,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::{io, vec};
 
-use crate::disk::{Buffer, Completion, Disk, FileId, Op, OpId, zeroed};
+use crate::disk::{Buffer, Completion, Disk, FileId, Op, OpId};
 
 /// Approximate number of bytes kept in flight. This is enough to keep a disk busy; more would only
 /// delay the first reads.
 const AHEAD_BYTES: usize = 4 << 20;
 
-/// A byte range of a file: file, offset and length. Offset and length are multiples of the block
-/// size.
+/// A file, an offset and a length. Offset and length are multiples of the block size.
 pub(super) type ByteRange = (FileId, u64, usize);
 
 /// Reads a list of byte ranges in order, keeping several reads in flight.
+#[derive(Default)]
 pub(super) struct ReadAhead {
     /// Ranges whose reads have not been submitted yet.
     extents: vec::IntoIter<ByteRange>,
@@ -27,24 +27,16 @@ pub(super) struct ReadAhead {
 
 impl ReadAhead {
     pub(super) fn new(extents: impl Iterator<Item = ByteRange>) -> Self {
-        Self {
-            extents: extents.collect::<Vec<_>>().into_iter(),
-            in_flight: VecDeque::new(),
-            completed: BTreeMap::new(),
-            buffers: Vec::new(),
-        }
+        Self { extents: extents.collect::<Vec<_>>().into_iter(), ..Self::default() }
     }
 
     /// Waits for the next range. Returns `None` if it cannot be read, or after the last range.
-    ///
-    /// # Errors
-    ///
     /// Fails if the operating system accepts no more operations.
     pub(super) fn next(&mut self, disk: &mut impl Disk) -> io::Result<Option<Buffer>> {
         while self.in_flight.iter().skip(1).map(|(_, len)| len).sum::<usize>() < AHEAD_BYTES
             && let Some((file, offset, len)) = self.extents.next()
         {
-            let mut buffer = self.buffers.pop().unwrap_or_else(|| zeroed(0));
+            let mut buffer = self.buffers.pop().unwrap_or_default();
             buffer.resize(len, 0);
             self.in_flight.push_back((disk.start(Op::Read { file, offset, buffer }), len));
         }
@@ -66,13 +58,8 @@ impl ReadAhead {
         self.buffers.push(buffer);
     }
 
-    /// Waits for the remaining in-flight reads and discards their data.
-    ///
-    /// Otherwise their completions would be delivered to the next user of the disk.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the operating system accepts no more operations.
+    /// Waits for the in-flight reads and discards their data. Otherwise their completions would be
+    /// delivered to the next user of the disk.
     pub(super) fn stop(mut self, disk: &mut impl Disk) -> io::Result<()> {
         self.extents = Vec::new().into_iter();
         while !self.in_flight.is_empty() {
@@ -86,7 +73,7 @@ impl ReadAhead {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::{BLOCK_BYTES, Faults, SimulatedDisk};
+    use crate::disk::{BLOCK_BYTES, Faults, SimulatedDisk, zeroed};
 
     const FILE: FileId = FileId(3);
 
@@ -98,7 +85,7 @@ mod tests {
             disk.wait().unwrap();
             disk.poll().unwrap().result.unwrap();
         };
-        run(Op::Create { file: FILE, bytes: 16 << 20, is_written: true });
+        run(Op::Create { file: FILE, bytes: 16 << 20, write_zeros: true });
         let stretch = |number: u64| (FILE, number << 20, BLOCK_BYTES << number);
         for number in 0..9_u8 {
             let mut buffer = zeroed(BLOCK_BYTES);

@@ -4,16 +4,13 @@
 //! however often they are read, and may then move into the cache.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::rc::Rc;
 
-use gridkv_cluster::WallTime;
-
-use super::FileStorage;
 use super::format::{
     RECORD_HEADER_BYTES, Record, SegmentId, parse_record, read_key, read_record, record_bytes_max,
 };
 use super::index::{Indexed, KeyId, Location};
 use super::log::State;
+use super::{FileStorage, is_past};
 use crate::backend::{ReadError, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId};
 
@@ -22,36 +19,33 @@ const KEY_READ_BYTES: usize = BLOCK_BYTES;
 
 /// A record, or a prefix of it, within a read buffer.
 struct ReadBytes {
-    bytes: Rc<Buffer>,
+    bytes: Buffer,
+    /// Offset of the record in `bytes`.
     start: usize,
+    /// True if the entire record was read and its checksum is valid.
     is_entire: bool,
 }
 
-/// A record loaded into memory.
-#[derive(Clone)]
+/// A record that tickets pin in memory.
 pub(super) struct Loaded {
-    bytes: Rc<Buffer>,
-    start: usize,
+    data: ReadBytes,
     location: Location,
     segment: SegmentId,
-    /// True if the entire record was read and its checksum is valid.
-    is_entire: bool,
     ticket_count: u32,
 }
 
 impl Loaded {
     /// Returns the record if it was read in full.
     pub(super) fn record(&self) -> Option<Record<'_>> {
-        let bytes = self.is_entire.then(|| &self.bytes[self.start..])?;
+        let bytes = self.data.is_entire.then(|| &self.data.bytes[self.data.start..])?;
         parse_record(self.segment, bytes)
     }
 
     pub(super) fn key(&self) -> Option<&[u8]> {
-        read_key(&self.bytes[self.start..])
+        read_key(&self.data.bytes[self.data.start..])
     }
 }
 
-/// An in-flight read.
 struct Reading {
     key_id: KeyId,
     indexed: Indexed,
@@ -63,7 +57,6 @@ struct Reading {
 /// The state of a ticket, from the start of its reads until it is released.
 #[derive(Default)]
 struct Pending {
-    /// Number of reads still in flight.
     reads_in_flight: usize,
     error: Option<ReadError>,
     key_ids: Vec<KeyId>,
@@ -105,6 +98,16 @@ impl Reads {
         Ticket(self.next_ticket)
     }
 
+    fn open_ticket(&mut self, purpose: Purpose) -> Ticket {
+        let ticket = self.ticket();
+        self.pending.insert(ticket, Pending { purpose, ..Pending::default() });
+        ticket
+    }
+
+    fn state_mut(&mut self, ticket: Ticket) -> &mut Pending {
+        self.pending.get_mut(&ticket).expect("the ticket has not been released")
+    }
+
     /// Returns a ticket that becomes ready when the WAL has space.
     pub(super) fn wait_for_space(&mut self) -> Ticket {
         let ticket = self.ticket();
@@ -113,14 +116,12 @@ impl Reads {
     }
 
     /// Wakes the oldest tickets that are waiting for space. The space may suffice for only a few,
-    /// and waking all of them would cause thousands of futile retries in every event loop
-    /// iteration.
+    /// and waking all would cause thousands of futile retries in every event loop iteration.
     pub(super) fn wake_space_waiters(&mut self) {
         let count = self.space.len().min(WAKE_COUNT_MAX);
         self.ready.extend(self.space.drain(..count).map(|ticket| (ticket, Ok(()))));
     }
 
-    /// Returns true if any ticket is waiting for space.
     pub(super) fn has_space_waiters(&self) -> bool {
         !self.space.is_empty()
     }
@@ -144,13 +145,11 @@ impl Reads {
         self.loaded.get(&key_id).filter(|loaded| loaded.location == location)
     }
 
-    /// Returns true if the operation is a read for a ticket.
     pub(super) fn contains(&self, id: OpId) -> bool {
         self.reading.contains_key(&id)
     }
 }
 
-/// A record to read.
 pub(super) struct ReadRequest {
     pub(super) key_id: KeyId,
     pub(super) indexed: Indexed,
@@ -158,10 +157,9 @@ pub(super) struct ReadRequest {
 }
 
 impl<D: Disk> FileStorage<D> {
-    /// Starts reading records.
+    /// Starts reading records. The ticket becomes ready when all reads have completed.
     pub(super) fn start_loading(&mut self, requests: Vec<ReadRequest>, purpose: Purpose) -> Ticket {
-        let ticket = self.reads.ticket();
-        self.reads.pending.insert(ticket, Pending { purpose, ..Pending::default() });
+        let ticket = self.reads.open_ticket(purpose);
         for ReadRequest { key_id, indexed, needs_value } in requests {
             if !self.load_staged(key_id, &indexed, ticket) {
                 self.start_read(key_id, indexed, needs_value, ticket);
@@ -177,13 +175,8 @@ impl<D: Disk> FileStorage<D> {
         let mut bytes = Buffer::new();
         let len = record_bytes_max(indexed.payload_bytes as usize).min(staged.len());
         bytes.extend_from_slice(&staged[..len]);
-        // The record was written in this run and is still in a write buffer.
-        self.insert_loaded(
-            key_id,
-            indexed.location,
-            ReadBytes { bytes: Rc::new(bytes), start: 0, is_entire: true },
-            ticket,
-        );
+        let data = ReadBytes { bytes, start: 0, is_entire: true };
+        self.insert_loaded(key_id, indexed.location, data, ticket);
         true
     }
 
@@ -197,23 +190,18 @@ impl<D: Disk> FileStorage<D> {
         self.log.file_mut(file).reader_count += 1;
         let id = self.log.disk.start(Op::Read { file, offset, buffer });
         self.reads.count += 1;
-        self.reads
-            .pending
-            .get_mut(&ticket)
-            .expect("the ticket has not been released")
-            .reads_in_flight += 1;
+        self.reads.state_mut(ticket).reads_in_flight += 1;
         self.reads.reading.insert(id, Reading { key_id, indexed, ticket, start, needs_value });
     }
 
-    /// Handles the completion of a read. Returns false if the operation is not a read for a ticket.
     pub(super) fn complete_read(
         &mut self,
         id: OpId,
         result: &std::io::Result<()>,
         buffer: Option<Buffer>,
-    ) -> bool {
-        let Some(reading) = self.reads.reading.remove(&id) else { return false };
-        let Reading { key_id, indexed, ticket, start, needs_value } = reading;
+    ) {
+        let Reading { key_id, indexed, ticket, start, needs_value } =
+            self.reads.reading.remove(&id).expect("the read is in flight");
         let file = indexed.location.file;
         self.log.file_mut(file).reader_count -= 1;
         let current = self.index.find(key_id);
@@ -227,12 +215,8 @@ impl<D: Disk> FileStorage<D> {
             (Ok(()), Some(bytes)) => {
                 match self.verify(key_id, &indexed, &bytes[start..], needs_value) {
                     Verdict::Valid { is_entire } => {
-                        self.insert_loaded(
-                            key_id,
-                            indexed.location,
-                            ReadBytes { bytes: Rc::new(bytes), start, is_entire },
-                            ticket,
-                        );
+                        let data = ReadBytes { bytes, start, is_entire };
+                        self.insert_loaded(key_id, indexed.location, data, ticket);
                         None
                     }
                     Verdict::Truncated => {
@@ -252,14 +236,12 @@ impl<D: Disk> FileStorage<D> {
         if let Some(indexed) = reread {
             self.start_read(key_id, indexed, true, ticket);
         }
-        let pending =
-            self.reads.pending.get_mut(&ticket).expect("a read belongs to a pending ticket");
+        let pending = self.reads.state_mut(ticket);
         pending.reads_in_flight -= 1;
         if let Some(error) = error {
             pending.error.get_or_insert(error);
         }
         self.finish_if_done(ticket);
-        true
     }
 
     /// Verifies that `bytes` hold the record that the index points to.
@@ -308,32 +290,30 @@ impl<D: Disk> FileStorage<D> {
         ReadError::Disk { file, offset, reason: error.to_string() }
     }
 
+    /// Pins a record for a ticket. Replaces an earlier copy that is stale or has only the key.
     fn insert_loaded(
         &mut self,
         key_id: KeyId,
         location: Location,
-        ReadBytes { bytes, start, is_entire }: ReadBytes,
+        data: ReadBytes,
         ticket: Ticket,
     ) {
         let segment = self.log.file(location.file).id;
-        let loaded = Loaded { bytes, start, location, segment, is_entire, ticket_count: 0 };
-        let entry = self.reads.loaded.entry(key_id).or_insert_with(|| loaded.clone());
-        let is_complete = entry.location == location && entry.is_entire;
-        if !is_complete {
-            *entry = Loaded { ticket_count: entry.ticket_count, ..loaded };
+        let mut loaded = Loaded { data, location, segment, ticket_count: 1 };
+        match self.reads.loaded.get_mut(&key_id) {
+            Some(old) if old.location == location && old.data.is_entire => old.ticket_count += 1,
+            Some(old) => {
+                loaded.ticket_count += old.ticket_count;
+                *old = loaded;
+            }
+            None => _ = self.reads.loaded.insert(key_id, loaded),
         }
-        entry.ticket_count += 1;
-        self.reads
-            .pending
-            .get_mut(&ticket)
-            .expect("the ticket has not been released")
-            .key_ids
-            .push(key_id);
+        self.reads.state_mut(ticket).key_ids.push(key_id);
     }
 
     /// Makes a ticket ready if all its reads have completed.
     fn finish_if_done(&mut self, ticket: Ticket) {
-        let pending = self.reads.pending.get_mut(&ticket).expect("a ticket lives until released");
+        let pending = self.reads.state_mut(ticket);
         if pending.reads_in_flight > 0 {
             return;
         }
@@ -345,16 +325,12 @@ impl<D: Disk> FileStorage<D> {
         self.reads.ready.push_back((ticket, result));
     }
 
-    /// Reads a record, blocking the caller.
     pub(super) fn read_now(
         &mut self,
         key_id: KeyId,
         indexed: &Indexed,
     ) -> Result<Ticket, ReadError> {
-        let ticket = self.reads.ticket();
-        self.reads
-            .pending
-            .insert(ticket, Pending { purpose: Purpose::Client, ..Pending::default() });
+        let ticket = self.reads.open_ticket(Purpose::Client);
         if self.load_staged(key_id, indexed, ticket) {
             return Ok(ticket);
         }
@@ -372,12 +348,8 @@ impl<D: Disk> FileStorage<D> {
             self.reads.pending.remove(&ticket);
             return Err(error);
         }
-        self.insert_loaded(
-            key_id,
-            indexed.location,
-            ReadBytes { bytes: Rc::new(bytes), start, is_entire: true },
-            ticket,
-        );
+        let data = ReadBytes { bytes, start, is_entire: true };
+        self.insert_loaded(key_id, indexed.location, data, ticket);
         Ok(ticket)
     }
 
@@ -402,16 +374,12 @@ impl<D: Disk> FileStorage<D> {
 
     /// Offers a loaded record to the cache, unless it is a tombstone or has expired.
     fn cache_loaded(&mut self, loaded: &Loaded) {
-        let now: WallTime = self.now;
-        if let Some(record) = loaded.record() {
-            let mutation = record.mutation;
-            if mutation.value.is_some() && mutation.expires_at.is_none_or(|at| at > now) {
-                self.cache.put_record(self.token_key.token(mutation.key), &mutation, now);
-            }
+        let Some(Record { mutation, .. }) = loaded.record() else { return };
+        if mutation.value.is_some() && !is_past(mutation.expires_at, self.now) {
+            self.cache.put_record(self.token_key.token(mutation.key), &mutation, self.now);
         }
     }
 
-    /// Returns true while reads are in flight.
     pub(super) fn is_reading(&self) -> bool {
         !self.reads.reading.is_empty() || self.scan_reads.is_reading()
     }
@@ -443,7 +411,6 @@ const _: () = assert!(KEY_READ_BYTES > RECORD_HEADER_BYTES);
 mod tests {
     use super::*;
 
-    /// Waiters for space retry in order, a bounded number at a time.
     #[test]
     fn waiters_for_space_retry_in_bounded_batches() {
         let mut reads = Reads::default();

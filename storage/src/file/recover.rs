@@ -27,8 +27,8 @@ use super::checkpoint;
 use super::compact::Compaction;
 use super::failure::OpenFailure;
 use super::format::{
-    DATA_START, Entry, FINGERPRINT_BITS, Kind, SegmentId, contents_bytes, is_segment_size,
-    read_contents, read_key, record_bytes, record_bytes_max,
+    DATA_START, Entry, FINGERPRINT_BITS, Kind, LogLocation, SegmentId, contents_bytes,
+    is_segment_size, read_contents, read_key, record_bytes, record_bytes_max,
 };
 use super::index::{Index, Indexed, KeyId, LoadBatch, Location, MergeEvent};
 use super::log::{FoundLog, Log, State};
@@ -38,7 +38,7 @@ use super::reads::Reads;
 use super::scan::{Hole, Scan, scan};
 use super::scan_reads::ScanReads;
 use super::scrub::Scrub;
-use super::survey::{Survey, SurveyedSegment, header_damage, read, survey};
+use super::survey::{Survey, SurveyedSegment, read, survey};
 use super::{Counters, FileStorage, Setup};
 use crate::backend::{Eviction, Keyspace as _, LogPosition, Options, Tombstones};
 use crate::disk::{BLOCK_BYTES, Disk, FileId, Op};
@@ -64,12 +64,24 @@ pub struct Damage {
     pub what: &'static str,
 }
 
+pub(super) const RECORDS: &str = "records";
 /// Corruption of the table of contents, which can be rebuilt from the records.
 const CONTENTS: &str = "the table of contents of the segment";
 /// Corruption of one header copy, which the other copy makes up for.
 pub(super) const ONE_HEADER: &str = "one of the two headers of the segment";
 
 impl Damage {
+    pub(super) fn new(
+        file: String,
+        segment: Option<SegmentId>,
+        offset: usize,
+        bytes: usize,
+        what: &'static str,
+    ) -> Self {
+        let segment = segment.map(|id| id.0);
+        Self { file, segment, offset: offset as u64, bytes: bytes as u64, what }
+    }
+
     /// Returns true if records may have been lost without any other trace.
     fn loses_records(&self) -> bool {
         ![CONTENTS, ONE_HEADER].contains(&self.what)
@@ -93,7 +105,6 @@ pub struct Recovered {
     pub damages: Vec<Damage>,
 }
 
-/// Options that select what recovery reads.
 pub(super) struct Extent {
     /// Records with higher timestamps are ignored.
     pub(super) cut: Timestamp,
@@ -120,11 +131,7 @@ impl<D: Disk> FileStorage<D> {
         Ok((store, recovered))
     }
 
-    /// Opens the store in a disk's directory read-only.
-    ///
-    /// # Errors
-    ///
-    /// [`OpenFailure`].
+    /// Rebuilds the index without starting a new segment.
     pub(super) fn view(
         mut disk: D,
         setup: Setup,
@@ -143,7 +150,8 @@ impl<D: Disk> FileStorage<D> {
         let mut log = Log::new(disk, segment_bytes, setup.durability, found_log, token_key);
         log.set_shared_space(setup.space);
         log.keeps_ballast = options.tombstones == Tombstones::Keep;
-        (log.promised, log.half_free) = (survey.promised, survey.half_free);
+        log.promised = survey.promised;
+        log.half_free = survey.half_free;
         let mut store = Self {
             log,
             index: Index::new(),
@@ -196,7 +204,6 @@ impl<D: Disk> FileStorage<D> {
         Ok((store, recovered))
     }
 
-    /// Initializes the store from a checkpoint.
     fn load_checkpoint(&mut self, loaded: checkpoint::Loaded, recovered: Recovered) -> Recovered {
         let checkpoint::Loaded { index, version_max, floor, promised } = loaded;
         self.index = index;
@@ -205,12 +212,11 @@ impl<D: Disk> FileStorage<D> {
         self.cleared = self.floor;
         self.log.floor = self.floor;
         self.log.promised = self.log.promised.max(promised);
-        let ends = self.log.files.iter().flatten().filter(|file| file.state == State::Sealed);
-        self.log.before = ends.map(|file| (file.id, file.data_end)).max();
+        let sealed = self.log.files.iter().flatten().filter(|file| file.state == State::Sealed);
+        self.log.before = sealed.clone().map(|file| (file.id, file.data_end)).max();
         let totals = self.index.totals();
-        let segments = self.log.files.iter().flatten();
         Recovered {
-            segment_count: segments.filter(|file| file.state == State::Sealed).count(),
+            segment_count: sealed.count(),
             record_count: totals.key_count + totals.tombstone_count,
             has_checkpoint: true,
             ..recovered
@@ -242,20 +248,20 @@ impl<D: Disk> FileStorage<D> {
     }
 }
 
-/// Validates and returns the segment size.
 fn checked_bytes(setup: &Setup) -> Result<usize, OpenFailure> {
     let bytes = setup.segment_bytes;
     let is_valid = is_segment_size(bytes as usize);
     if is_valid { Ok(bytes as usize) } else { Err(OpenFailure::SegmentBytes { bytes }) }
 }
 
+/// Replays the segments of a store that has no usable checkpoint.
 struct Recovery<'a, D> {
     store: &'a mut FileStorage<D>,
     recovered: Recovered,
     cleared: Version,
     extent: Extent,
     /// The first segment of each run, with the location at which the preceding WAL ends.
-    ends: Vec<(SegmentId, (SegmentId, u32))>,
+    ends: Vec<(SegmentId, LogLocation)>,
     /// Records that are not in the index yet.
     batch: LoadBatch,
 }
@@ -272,28 +278,31 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
     }
 
-    fn run(mut self, found: Vec<SurveyedSegment>) -> Result<Recovered, OpenFailure> {
-        self.recovered.segment_count = found.len();
-        self.ends = found.iter().filter_map(|it| Some((it.id, it.before?))).collect();
-        let mut scans = self.scan_unsealed(&found)?;
-        self.scan_half_sealed(&found, &mut scans)?;
+    fn run(mut self, segments: Vec<SurveyedSegment>) -> Result<Recovered, OpenFailure> {
+        self.recovered.segment_count = segments.len();
+        self.ends = segments.iter().filter_map(|it| Some((it.id, it.before?))).collect();
+        let mut scans = BTreeMap::new();
+        for segment in segments.iter().filter(|it| it.trailer.is_none()) {
+            scans.insert(segment.id, self.scan_file(segment)?);
+        }
+        self.scan_half_sealed(&segments, &mut scans)?;
         let mut claims: BTreeMap<SegmentId, u32> = BTreeMap::new();
         for (id, offset) in scans.values().flat_map(|scan| &scan.claims) {
-            let claim = claims.entry(*id).or_default();
-            *claim = (*claim).max(*offset);
+            let end = claims.entry(*id).or_default();
+            *end = (*end).max(*offset);
         }
-        let counts = found.iter().filter_map(|it| Some(it.trailer.as_ref()?.count as usize));
+        let counts = segments.iter().filter_map(|it| Some(it.trailer?.count as usize));
         self.batch = LoadBatch::with_capacity(counts.sum::<usize>().min(BATCH_LEN_MAX));
-        let mut scanned = self.classify_scanned(&found, scans, &claims);
-        self.store.load_purges(found.iter().filter(|it| !scanned.contains_key(&it.id)))?;
-        let sealed = found.iter().filter(|found| !scanned.contains_key(&found.id));
+        let mut scanned = self.classify_scanned(&segments, scans, &claims);
+        let sealed = segments.iter().filter(|it| !scanned.contains_key(&it.id));
+        self.store.load_purges(sealed.clone())?;
         let mut contents = ReadAhead::new(sealed.map(contents_range));
-        for (done, found) in (1..).zip(&found) {
-            if let Some(entries) = scanned.remove(&found.id) {
-                entries.into_iter().for_each(|it| self.gather(found, it.into_iter()));
+        for (done, segment) in (1..).zip(&segments) {
+            if let Some(entries) = scanned.remove(&segment.id) {
+                self.gather(segment, entries.into_iter());
             } else {
                 let bytes = contents.next(&mut self.store.log.disk).map_err(OpenFailure::Begin)?;
-                self.load_sealed(found, bytes.as_deref())?;
+                self.load_sealed(segment, bytes.as_deref())?;
                 bytes.into_iter().for_each(|bytes| contents.recycle(bytes));
             }
             self.log_progress(done);
@@ -314,18 +323,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         }
     }
 
-    /// Scans the segments that are not sealed, and makes their records durable.
-    fn scan_unsealed(
-        &mut self,
-        found: &[SurveyedSegment],
-    ) -> Result<BTreeMap<SegmentId, Scan>, OpenFailure> {
-        let mut scans = BTreeMap::new();
-        for found in found.iter().filter(|found| found.trailer.is_none()) {
-            scans.insert(found.id, self.scan_file(found)?);
-        }
-        Ok(scans)
-    }
-
+    /// Scans an unsealed segment, and makes its records durable.
     fn scan_file(&mut self, found: &SurveyedSegment) -> Result<Scan, OpenFailure> {
         let bytes = read(&mut self.store.log.disk, found.file, 0, found.bytes)?;
         let scanned = scan(found.id, &bytes, &self.store.token_key);
@@ -340,18 +338,18 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// new commits will report its segment as sealed.
     fn scan_half_sealed(
         &mut self,
-        found: &[SurveyedSegment],
+        segments: &[SurveyedSegment],
         scans: &mut BTreeMap<SegmentId, Scan>,
     ) -> Result<(), OpenFailure> {
         let sealed_before = scans.values().map(|scan| scan.sealed_before).max();
         let sealed_before = sealed_before.unwrap_or_default();
-        for found in found.iter().filter(|it| it.trailer.is_some() && it.id >= sealed_before) {
-            let (file, offset, len) = contents_range(found);
+        for segment in segments.iter().filter(|it| it.trailer.is_some() && it.id >= sealed_before) {
+            let (file, offset, len) = contents_range(segment);
             let bytes = read(&mut self.store.log.disk, file, offset, len)?;
-            if read_contents(found.id, &bytes).is_none() {
-                scans.insert(found.id, self.scan_file(found)?);
+            if read_contents(segment.id, &bytes).is_none() {
+                scans.insert(segment.id, self.scan_file(segment)?);
             } else {
-                self.sync(found.file)?;
+                self.sync(file)?;
             }
         }
         Ok(())
@@ -360,16 +358,9 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// Syncs a file, so that clients never see unsynced data left by a killed process.
     fn sync(&mut self, file: FileId) -> Result<(), OpenFailure> {
         let disk = &mut self.store.log.disk;
-        let id = disk.start(Op::Sync { file });
-        let failed = |disk: &D, source| OpenFailure::Read { file: disk.name(file), source };
-        loop {
-            disk.wait().map_err(|source| failed(disk, source))?;
-            while let Some(completion) = disk.poll() {
-                if completion.id == id {
-                    return completion.result.map_err(|source| failed(disk, source));
-                }
-            }
-        }
+        checkpoint::run_blocking(disk, Op::Sync { file })
+            .map(|_| ())
+            .map_err(|source| OpenFailure::Read { file: disk.name(file), source })
     }
 
     /// Loads a sealed segment from its table of contents, or scans it if that is corrupt.
@@ -429,7 +420,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         let bytes = read(&mut self.store.log.disk, found.file, 0, len)?;
         let scanned = scan(found.id, &bytes, &self.store.token_key);
         for hole in &scanned.holes {
-            self.damage(found, hole.offset, hole.bytes, "records");
+            self.damage(found, hole.offset, hole.bytes, RECORDS);
         }
         Ok(scanned.entries.into_iter().map(|(_, entry)| entry).collect())
     }
@@ -441,29 +432,23 @@ impl<'a, D: Disk> Recovery<'a, D> {
             file, segment = found.id.0, offset, bytes, what, "the write-ahead log is damaged"
         );
         self.store.log.file_mut(found.file).state = State::Damaged;
-        self.recovered.damages.push(Damage {
-            file,
-            segment: Some(found.id.0),
-            offset: offset as u64,
-            bytes: bytes as u64,
-            what,
-        });
+        self.recovered.damages.push(Damage::new(file, Some(found.id), offset, bytes, what));
     }
 
-    /// Classifies the scanned segments. Returns the valid entries of each, `None` if no commits.
+    /// Returns the valid entries of each scanned segment, and loads the purges among them.
     fn classify_scanned(
         &mut self,
-        found: &[SurveyedSegment],
+        segments: &[SurveyedSegment],
         mut scans: BTreeMap<SegmentId, Scan>,
         claims: &BTreeMap<SegmentId, u32>,
-    ) -> BTreeMap<SegmentId, Option<Vec<Entry>>> {
+    ) -> BTreeMap<SegmentId, Vec<Entry>> {
         let mut is_cut = false;
         let mut classified = BTreeMap::new();
-        for found in found {
-            let Some(scan) = scans.remove(&found.id) else { continue };
-            let entries = self.load_scanned(found, scan, claims, &mut is_cut);
-            entries.iter().flatten().for_each(|entry| self.store.purges.take(entry));
-            classified.insert(found.id, entries);
+        for segment in segments {
+            let Some(scan) = scans.remove(&segment.id) else { continue };
+            let entries = self.load_scanned(segment, scan, claims, &mut is_cut);
+            entries.iter().for_each(|entry| self.store.purges.take(entry));
+            classified.insert(segment.id, entries);
         }
         classified
     }
@@ -474,22 +459,21 @@ impl<'a, D: Disk> Recovery<'a, D> {
         scan: Scan,
         claims: &BTreeMap<SegmentId, u32>,
         is_cut: &mut bool,
-    ) -> Option<Vec<Entry>> {
+    ) -> Vec<Entry> {
         let is_claimed = claims.contains_key(&found.id);
         let is_intact = scan.holes.is_empty() && !scan.has_damaged_tail;
         if scan.end == DATA_START && is_intact && !is_claimed {
             // The segment has no commits.
             self.store.log.set_free(found.file);
             self.recovered.segment_count -= 1;
-            return None;
+            return Vec::new();
         }
         self.recovered.scanned_count += 1;
         let entries = self.classify(found, scan, claims, is_cut);
-        let is_damaged = self.store.log.file(found.file).state == State::Damaged;
-        if !is_damaged {
+        if self.store.log.file(found.file).state != State::Damaged {
             self.store.log.close_recovered(found.file, &entries);
         }
-        Some(entries)
+        entries
     }
 
     /// Adds the records of a segment to the load batch.
@@ -508,7 +492,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
         if count > 0 {
             if found.has_blank_copy {
                 let file = self.store.log.disk.name(found.file);
-                let damage = header_damage(file, Some(found.id), BLOCK_BYTES);
+                let damage = Damage::new(file, Some(found.id), 0, BLOCK_BYTES, ONE_HEADER);
                 self.recovered.damages.push(damage);
             }
             let end = self.store.log.file(found.file).data_end;
@@ -519,8 +503,7 @@ impl<'a, D: Disk> Recovery<'a, D> {
     /// Returns the end of a segment as determined by an earlier recovery, or `usize::MAX` if that
     /// found it complete. Returns `None` in the last run, which no recovery has seen yet.
     fn known_end(&self, id: SegmentId) -> Option<usize> {
-        let next = self.ends.iter().find(|(first, _)| *first > id)?;
-        let (last, offset) = next.1;
+        let &(_, (last, offset)) = self.ends.iter().find(|(first, _)| *first > id)?;
         Some(match id.cmp(&last) {
             Ordering::Less => usize::MAX,
             Ordering::Equal => offset as usize,
@@ -570,10 +553,9 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 "truncating a torn write that was never acknowledged as durable"
             );
         }
-        let version_max = scan.version_max;
-        self.store.log.version_max = self.store.log.version_max.max(version_max);
+        self.store.log.version_max = self.store.log.version_max.max(scan.version_max);
         for (offset, bytes) in damages {
-            self.damage(found, offset, bytes, "records");
+            self.damage(found, offset, bytes, RECORDS);
         }
         let file = self.store.log.file_mut(found.file);
         file.data_end = u32::try_from(end).expect("a segment has at most 64 MiB");
@@ -660,27 +642,18 @@ impl<'a, D: Disk> Recovery<'a, D> {
                 }
             });
             for (key_id, indexed) in tombstones {
-                store.index.remove(key_id);
-                store.mark_dead(&indexed);
-                let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
-                let file = store.log.file_mut(indexed.location.file);
-                file.tombstone_bytes += bytes;
-                if indexed.expires_at.is_some() {
-                    // An expired record has no origin, so use the segment that holds it.
-                    file.tombstone_origin = file.tombstone_origin.max(file.id);
-                }
+                store.unindex_tombstone(key_id, &indexed);
             }
             store.floor = store.log.version_max;
         }
         store.floor = store.floor.max(self.cleared);
         // The floor in later headers does not prove that cleared records are gone: the clear record
-        // may be corrupt, or was not durable when those segments began (seed 0x604bb2).
+        // may be corrupt, or was not durable when those segments began.
         store.cleared = self.cleared;
         store.log.floor = store.floor;
     }
 }
 
-/// Returns the byte range of a sealed segment's table of contents.
 pub(super) fn contents_range(found: &SurveyedSegment) -> ByteRange {
     let trailer = found.trailer.as_ref().expect("the segment is sealed");
     let len = contents_bytes(trailer.count as usize).min(found.bytes - DATA_START);

@@ -4,11 +4,12 @@
 //! hole is a torn write or corruption is decided by [`recover`](super::recover), which also sees
 //! the other segments.
 
+use gridkv_cluster::mutation::payload_bytes;
 use gridkv_cluster::{Token, TokenKey, Version};
 
 use super::format::{
-    COMMIT_HEADER_BYTES, CommitHeader, DATA_START, Entry, GRANULE_BYTES, Kind, RECORD_HEADER_BYTES,
-    Record, SegmentId, read_record,
+    COMMIT_HEADER_BYTES, CommitHeader, DATA_START, Entry, GRANULE_BYTES, Kind, LogLocation,
+    RECORD_HEADER_BYTES, Record, SegmentId, read_record,
 };
 use super::purge::Purge;
 use super::recover::fingerprint;
@@ -22,7 +23,7 @@ pub(super) struct Hole {
     /// Start of the invalid bytes.
     pub(super) offset: usize,
     pub(super) bytes: usize,
-    /// True if a valid commit follows in the segment.
+    /// True if a valid commit follows in the segment. Set once the scan is complete.
     pub(super) is_followed: bool,
 }
 
@@ -34,10 +35,10 @@ pub(super) struct Scan {
     pub(super) holes: Vec<Hole>,
     /// End of the last valid commit.
     pub(super) end: usize,
-    /// The offset and index of each valid commit.
-    pub(super) commits: Vec<(usize, u32)>,
+    /// The index that the next commit of the segment would have.
+    pub(super) next_commit: u32,
     /// The durable locations recorded in the commit headers.
-    pub(super) claims: Vec<(SegmentId, u32)>,
+    pub(super) claims: Vec<LogLocation>,
     pub(super) version_max: Version,
     /// All segments before this one were sealed.
     pub(super) sealed_before: SegmentId,
@@ -45,8 +46,13 @@ pub(super) struct Scan {
     pub(super) has_damaged_tail: bool,
 }
 
-/// Scans a segment. `bytes` must span from its first byte to the last offset at which a commit can
-/// end.
+impl Scan {
+    fn add_hole(&mut self, commit_at: usize, offset: usize, end: usize) {
+        self.holes.push(Hole { commit_at, offset, bytes: end - offset, is_followed: false });
+    }
+}
+
+/// Scans a segment. `bytes` must span from its first byte to where the last commit may end.
 pub(super) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Scan {
     let mut scan = Scan { end: DATA_START, ..Scan::default() };
     let mut at = DATA_START;
@@ -64,30 +70,23 @@ pub(super) fn scan(segment: SegmentId, bytes: &[u8], token_key: &TokenKey) -> Sc
             continue;
         };
         if let Some(offset) = hole.take() {
-            scan.holes.push(Hole {
-                commit_at: offset,
-                offset,
-                bytes: at - offset,
-                is_followed: true,
-            });
+            scan.add_hole(offset, offset, at);
         } else if last_index.map_or(0, |last| last + 1) != header.index {
-            scan.holes.push(Hole { commit_at: at, offset: at, bytes: 0, is_followed: true });
+            scan.add_hole(at, at, at);
         }
         last_index = Some(header.index);
-        scan.commits.push((at, header.index));
         scan.claims.push(header.durable);
         scan.version_max = scan.version_max.max(header.version_max);
         scan.sealed_before = scan.sealed_before.max(header.sealed_before);
-        let commit_start = at;
+        last_commit_at = at;
         let end = at + header.bytes as usize;
         scan_commit(segment, &bytes[..end], at, token_key, &mut scan);
         at = end.next_multiple_of(BLOCK_BYTES);
         scan.end = at;
-        last_commit_at = commit_start;
     }
-    let next_index = last_index.map_or(0, |last| last + 1);
+    scan.next_commit = last_index.map_or(0, |last| last + 1);
     let tail = bytes.get(scan.end..).unwrap_or_default();
-    scan.has_damaged_tail = CommitHeader::is_corrupt_header(segment, next_index, tail);
+    scan.has_damaged_tail = CommitHeader::is_corrupt_header(segment, scan.next_commit, tail);
     for hole in &mut scan.holes {
         hole.is_followed = hole.commit_at < last_commit_at || hole.bytes == 0;
     }
@@ -99,12 +98,11 @@ pub(super) fn scan_records(
     segment: SegmentId,
     bytes: &[u8],
     token_key: &TokenKey,
-    visit: &mut dyn FnMut(usize, &Record<'_>),
+    visit: &mut dyn FnMut(u32, &Record<'_>),
 ) {
     for (_, entry) in scan(segment, bytes, token_key).entries {
-        let offset = entry.offset as usize;
-        if let Some(record) = read_record(segment, &bytes[offset..]) {
-            visit(offset, &record);
+        if let Some(record) = read_record(segment, &bytes[entry.offset as usize..]) {
+            visit(entry.offset, &record);
         }
     }
 }
@@ -126,7 +124,7 @@ fn scan_commit(
             continue;
         };
         if let Some(offset) = hole.take() {
-            scan.holes.push(Hole { commit_at, offset, bytes: at - offset, is_followed: false });
+            scan.add_hole(commit_at, offset, at);
         }
         if record.header.kind.has_version() {
             scan.version_max = scan.version_max.max(record.mutation.version);
@@ -135,8 +133,7 @@ fn scan_commit(
         at += record.bytes;
     }
     if let Some(offset) = hole {
-        let bytes = bytes.len() - offset;
-        scan.holes.push(Hole { commit_at, offset, bytes, is_followed: false });
+        scan.add_hole(commit_at, offset, bytes.len());
     }
 }
 
@@ -162,7 +159,6 @@ pub(super) fn entry_of(record: &Record<'_>, offset: usize, token_key: &TokenKey)
             _ => record.header.origin,
         },
         offset: u32::try_from(offset).expect("a segment has at most 64 MiB"),
-        payload_bytes: u32::try_from(gridkv_cluster::mutation::payload_bytes(mutation))
-            .expect("a record is in a segment"),
+        payload_bytes: u32::try_from(payload_bytes(mutation)).expect("a record fits a segment"),
     }
 }

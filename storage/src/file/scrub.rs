@@ -8,7 +8,7 @@
 //!                   individually read each record of the file that the index points to
 //! ```
 //!
-//! From then on, anti-entropy treats a corrupt record as missing: [`walk_versions`] omits it, and
+//! From then on, anti-entropy treats a corrupt record as missing: [version scans] omit it, and
 //! [`apply`] accepts it again with the same version.
 //!
 //! # Pacing
@@ -17,7 +17,7 @@
 //! it. For example, 100 GB in a week is 170 kB per second. Each run starts at a random file, so
 //! that a store that is restarted daily still covers all of its files.
 //!
-//! [`walk_versions`]: crate::Replicable::walk_versions
+//! [version scans]: crate::Replicable::scan_versions
 //! [`apply`]: crate::Records::apply
 
 use std::io;
@@ -39,6 +39,7 @@ const CHUNK_BYTES: usize = 128 << 10;
 const IDLE_CHECKS_PER_INTERVAL: u32 = 64;
 
 /// The state of a store's scrub.
+#[derive(Default)]
 pub(super) struct Scrub {
     /// Duration of one pass over all data. Zero disables the scrub.
     interval: Duration,
@@ -63,12 +64,10 @@ struct Work {
 enum NextStep {
     /// Read `bytes` bytes of commits, starting at `offset`.
     Commits { offset: usize, bytes: usize },
-    /// The file is corrupt. Check its records one by one in index order, starting at position
-    /// `from`.
+    /// The file is corrupt. Check its records one by one, starting at index position `from`.
     Records { from: u64 },
 }
 
-/// The scrub's read in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reading {
     Commits(OpId),
@@ -86,23 +85,14 @@ enum Verdict {
 }
 
 impl Scrub {
-    pub(super) const fn new(interval: Duration) -> Self {
-        Self {
-            interval,
-            next_at: Instant::ZERO,
-            last: None,
-            work: None,
-            reading: None,
-            verified_bytes: 0,
-        }
+    pub(super) fn new(interval: Duration) -> Self {
+        Self { interval, ..Self::default() }
     }
 
-    /// Returns true if the operation is the scrub's read.
     pub(super) fn is_for(&self, id: OpId) -> bool {
         self.reading == Some(Reading::Commits(id))
     }
 
-    /// Records that the reads of a ticket have completed.
     pub(super) fn on_records_checked(&mut self, ticket: Ticket) {
         self.reading.take_if(|it| *it == Reading::Records(ticket));
     }
@@ -166,7 +156,6 @@ impl<D: Disk> FileStorage<D> {
         Some(Work { file, id: self.log.file(file).id, next })
     }
 
-    /// Handles the completion of a chunk read.
     pub(super) fn complete_scrub(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
         self.scrub.reading = None;
         let work = self.scrub.work.take().expect("a scrub read is in flight");
@@ -221,18 +210,17 @@ impl<D: Disk> FileStorage<D> {
 
     /// Rewrites a record that is corrupt on disk, if the cache holds it.
     pub(super) fn repair_from_cache(&mut self, key_id: KeyId, indexed: &Indexed) {
-        let token = self.range.token_at(key_id.position);
-        let key = token.and_then(|token| Some((token, self.cache.key_of_token(token)?.to_vec())));
-        let Some((token, key)) = key.filter(|(token, key)| self.key_id(*token, key) == key_id)
-        else {
-            return;
-        };
+        let Some(token) = self.range.token_at(key_id.position) else { return };
+        let key = self.cache.key_of_token(token).filter(|key| self.key_id(token, key) == key_id);
+        let Some(key) = key.map(<[u8]>::to_vec) else { return };
         let record = self.cache.find_record(token, &key).filter(|it| it.version == indexed.version);
         let Some(archive) = record.map(|it| mutation::encode(&it.mutation(&key))) else { return };
         let mutation = mutation::access(&archive).expect("a local archive is valid");
         // If the WAL has no space, the next pass retries.
         let applied = self.apply(token, &mutation, self.now);
-        tracing::info!(directory = %self.directory, ?applied, "rewriting a damaged record from the cache");
+        tracing::info!(
+            directory = %self.directory, ?applied, "rewriting a damaged record from the cache"
+        );
     }
 }
 

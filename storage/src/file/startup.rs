@@ -6,12 +6,11 @@ use std::io;
 use super::FileStorage;
 use super::checkpoint::run_blocking;
 use super::failure::OpenFailure;
-use super::log::{File, Log, State};
+use super::log::{Log, State};
 use super::scan::scan;
 use super::survey::read;
 use crate::disk::{BLOCK_BYTES, Disk, FileId, Op, is_out_of_space, zeroed};
 
-/// Zeros are written in chunks of this size.
 const ZERO_CHUNK_BYTES: usize = 1 << 20;
 
 impl<D: Disk> FileStorage<D> {
@@ -38,48 +37,36 @@ impl<D: Disk> FileStorage<D> {
     pub(super) fn resume_last_segment(&mut self) -> Result<(), OpenFailure> {
         self.run_until(|log| log.has_active() || log.is_stuck())?;
         if self.log.has_active() || self.log.is_blocked() {
-            // If even overwrites fail for lack of space, the run starts with the first write that
-            // succeeds.
+            // If even overwrites run out of space, the first successful write starts the run.
             return Ok(());
         }
-        let numbered = (0..).map(FileId).zip(&self.log.files);
-        let sealed = numbered.filter_map(|(number, file)| {
-            let file = file.filter(|it| it.state == State::Sealed)?;
-            Some((file.id, number))
-        });
-        let Some((id, file)) = sealed.max() else { return Ok(()) };
-        let File { bytes: file_bytes, data_end, .. } = *self.log.file(file);
-        let (file_bytes, data_end) = (file_bytes as usize, data_end as usize);
+        let sealed = self.log.numbered_files().filter(|(_, file)| file.state == State::Sealed);
+        let Some((file, &last)) = sealed.max_by_key(|(_, file)| file.id) else { return Ok(()) };
+        let data_end = last.data_end as usize;
         let bytes = read(&mut self.log.disk, file, 0, data_end)?;
-        let scanned = scan(id, &bytes, &self.token_key);
+        let scanned = scan(last.id, &bytes, &self.token_key);
         if scanned.end != data_end || !scanned.holes.is_empty() {
             // The segment is corrupt. Reads of the corrupt part will report it.
             return Ok(());
         }
-        match self.zero_tail(file, data_end, file_bytes) {
-            Err(OpenFailure::Begin(error)) if is_out_of_space(&error) => {
+        match self.zero_tail(file, data_end, last.bytes as usize) {
+            Err(error) if is_out_of_space(&error) => {
                 self.log.on_out_of_space(&error);
                 return Ok(());
             }
-            result => result?,
+            result => result.map_err(OpenFailure::Begin)?,
         }
         tracing::warn!(
             directory = %self.directory, file = self.log.disk.name(file),
             "the disk is full; resuming the last WAL segment so that deletions can free space"
         );
-        let next_commit = scanned.commits.last().map_or(0, |(_, index)| index + 1);
         let entries = scanned.entries.iter().map(|(_, entry)| entry);
-        self.log.resume_segment(file, next_commit, entries);
+        self.log.resume_segment(file, scanned.next_commit, entries);
         Ok(())
     }
 
     /// Overwrites a file with zeros from offset `from` to its end.
-    fn zero_tail(
-        &mut self,
-        file: FileId,
-        from: usize,
-        file_bytes: usize,
-    ) -> Result<(), OpenFailure> {
+    fn zero_tail(&mut self, file: FileId, from: usize, file_bytes: usize) -> io::Result<()> {
         // Overwrite the trailer first, which marks the segment as not sealed.
         let trailer_at = file_bytes - BLOCK_BYTES;
         self.write_zeros(file, trailer_at, BLOCK_BYTES)?;
@@ -89,8 +76,8 @@ impl<D: Disk> FileStorage<D> {
         Ok(())
     }
 
-    fn write_zeros(&mut self, file: FileId, offset: usize, len: usize) -> Result<(), OpenFailure> {
+    fn write_zeros(&mut self, file: FileId, offset: usize, len: usize) -> io::Result<()> {
         let op = Op::Write { file, offset: offset as u64, buffer: zeroed(len), is_durable: true };
-        run_blocking(&mut self.log.disk, op).map(|_| ()).map_err(OpenFailure::Begin)
+        run_blocking(&mut self.log.disk, op).map(|_| ())
     }
 }

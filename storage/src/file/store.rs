@@ -2,21 +2,20 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::anti_entropy::Stretch;
 use gridkv_cluster::mutation::payload_bytes;
-use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
+use gridkv_cluster::{Instant, Mutation, Token, Version, WallTime};
 
 use super::format::{Kind, contents_bytes, record_bytes, record_bytes_max};
 use super::index::{Indexed, KeyId};
-use super::log::{Append, Priority, Refusal, State};
+use super::log::{Priority, State};
 use super::reads::{Purpose, ReadRequest};
 use super::scan_reads::Content;
 use super::{Counters, FileStorage, SCAN_LOADS_MAX, is_past};
 use crate::backend::{
-    Accepted, Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup,
-    Observer, ReadError, Records, Replicable, Reporting, Reserve, Stats, Step, Ticket, Tombstones,
+    Applied, Entry, Error, Eviction, Keyspace, Log, LogPosition, LogStats, Lookup, Observer,
+    ReadError, Records, Reporting, Reserve, Stats, Step, Ticket, Tombstones,
 };
-use crate::disk::{BLOCK_BYTES, Disk, FileId};
+use crate::disk::{BLOCK_BYTES, Disk};
 use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
 
 /// The expiry sweep frees one partition of a cleared index per this many slots of its budget.
@@ -37,8 +36,7 @@ impl<D: Disk> FileStorage<D> {
         Ok(())
     }
 
-    /// Returns true if the index may accept a new key even though the memory limit is reached. See
-    /// [`Reserve`].
+    /// Returns true if the index may accept a new key beyond the memory limit. See [`Reserve`].
     fn may_exceed_limit(&self, mutation: &Mutation<'_>, reserve: Option<Reserve>) -> bool {
         let Some(max_bytes) = self.memory_bytes_max else { return true };
         let Some(reserve) = reserve else {
@@ -66,7 +64,7 @@ impl<D: Disk> FileStorage<D> {
         if self.tombstones == Tombstones::Drop
             && indexed.is_some_and(|indexed| is_past(indexed.expires_at, now))
         {
-            self.cache.forget(token, mutation.key);
+            self.cache.remove_record(token, mutation.key);
             self.expire(key_id);
             indexed = self.index.find(key_id);
         }
@@ -82,13 +80,10 @@ impl<D: Disk> FileStorage<D> {
         }
         let priority = if reserve.is_some() { Priority::Repair } else { Priority::Ordinary };
         let previous = self.apply_newer(key_id, mutation, token, now, priority)?;
-        if let Some(max_bytes) = self.memory_bytes_max
-            && self.memory_bytes() > max_bytes
-        {
+        if self.memory_bytes_max.is_some_and(|max| self.memory_bytes() > max) {
             self.reclaim_memory(0, now);
         }
-        let is_live = |it: Indexed| !it.is_tombstone && !is_past(it.expires_at, now);
-        Ok(Applied::Won { replaced: previous.is_some_and(is_live) })
+        Ok(Applied::Won { replaced: previous.is_some_and(|it| it.is_live(now)) })
     }
 }
 
@@ -107,19 +102,19 @@ impl<D: Disk> Records for FileStorage<D> {
         };
         if is_past(indexed.expires_at, now) {
             self.counters.miss_count += 1;
-            self.cache.forget(token, key);
+            self.cache.remove_record(token, key);
             if self.tombstones == Tombstones::Drop {
                 self.expire(key_id);
             }
             return Lookup::Absent;
         }
-        let found = self.in_memory(key_id, key, &indexed);
-        match found {
+        match self.in_memory(key_id, key, &indexed) {
             Lookup::Found(_) => self.counters.hit_count += 1,
             Lookup::Absent => self.counters.miss_count += 1,
             // The lookup is counted when it is retried after the read.
             Lookup::OnDisk | Lookup::Unknown => {}
         }
+        // Looked up again because the result borrows `self`, which the counters need mutably.
         self.in_memory(key_id, key, &indexed)
     }
 
@@ -229,7 +224,7 @@ impl<D: Disk> Records for FileStorage<D> {
     }
 
     fn release(&mut self, ticket: Ticket) {
-        if !self.release_scan(ticket) {
+        if !self.scan_reads.release(ticket, self.log.now()) {
             self.release_loaded(ticket);
         }
     }
@@ -274,11 +269,10 @@ impl<D: Disk> Log for FileStorage<D> {
         if self.log.durable() == self.log.appended() {
             return None;
         }
-        let indexed = self.index.find(self.key_id(token, key));
-        indexed.map_or_else(
-            || (self.dropped_at > self.log.durable()).then_some(self.dropped_at),
-            |indexed| self.log.unsettled(indexed.location),
-        )
+        match self.index.find(self.key_id(token, key)) {
+            Some(indexed) => self.log.unsettled(indexed.location),
+            None => (self.dropped_at > self.log.durable()).then_some(self.dropped_at),
+        }
     }
 
     fn request_commit(&mut self) {
@@ -313,38 +307,27 @@ impl<D: Disk> Log for FileStorage<D> {
 
     fn roll(&mut self) -> Result<(), Error> {
         if self.log.promised > Version::ZERO && !self.log.has_promise() {
-            // A snapshot's files must contain the promise, whichever older files have been freed by
-            // then.
-            self.append_promise(self.log.promised)?;
+            // A snapshot's files must contain the promise, even if older files have been freed.
+            self.append_marker(Kind::Promise, self.log.promised)?;
         }
         self.log.force_roll().map_err(|refusal| self.rejection_error(refusal, Priority::Ordinary))
     }
 
     fn record_files(&self) -> Option<Vec<String>> {
-        let numbered = self.log.files.iter().enumerate();
-        let names = numbered.filter_map(|(number, file)| {
-            let is_closed = file.is_some_and(|it| {
-                // A file that is being released is not needed, and may vanish before it can be
-                // linked.
-                it.has_records() && !matches!(it.state, State::Active | State::Releasing)
-            });
-            is_closed.then(|| FileId(u32::try_from(number).unwrap_or(u32::MAX)))
+        // A file that is being released is not needed, and may vanish before it can be linked.
+        let closed = self.log.numbered_files().filter(|(_, file)| {
+            file.has_records() && !matches!(file.state, State::Active | State::Releasing)
         });
-        Some(names.map(|file| self.log.disk.name(file)).collect())
+        Some(closed.map(|(number, _)| self.log.disk.name(number)).collect())
     }
 
     fn log_stats(&self) -> Option<LogStats> {
-        let (mut disk_bytes, mut live_bytes, mut segment_count) = (0, 0, 0);
-        for file in self.log.files.iter().flatten() {
-            disk_bytes += u64::from(file.bytes);
-            live_bytes += file.kept_bytes();
-            segment_count += 1;
-        }
+        let files = || self.log.files.iter().flatten();
         let counters = &self.log.counters;
         Some(LogStats {
-            disk_bytes,
-            live_bytes,
-            segment_count,
+            disk_bytes: files().map(|file| u64::from(file.bytes)).sum(),
+            live_bytes: files().map(|file| file.kept_bytes()).sum(),
+            segment_count: files().count() as u64,
             record_count: counters.record_count,
             commit_count: counters.commit_count,
             sync_count: counters.sync_count,
@@ -365,84 +348,6 @@ impl<D: Disk> Log for FileStorage<D> {
             failed_count: u64::from(self.log.has_failed()),
             full_count: u64::from(self.log.is_full()),
         })
-    }
-}
-
-impl<D: Disk> Replicable for FileStorage<D> {
-    fn accepted(&mut self, token: Token, key: &[u8]) -> Accepted<'_> {
-        self.find_accepted(token, key)
-    }
-
-    fn floor(&self) -> Version {
-        self.floor
-    }
-
-    fn cleared(&self) -> Version {
-        self.cleared
-    }
-
-    fn promise(&mut self, through: Version) -> Result<(), Error> {
-        if through <= self.log.promised {
-            return Ok(());
-        }
-        self.append_promise(through)
-    }
-
-    fn promised(&self) -> Version {
-        self.log.promised
-    }
-
-    fn version_max(&self) -> Version {
-        self.log.version_max
-    }
-
-    fn walk_accepted(
-        &mut self,
-        from: Token,
-        budget: usize,
-        wants: &mut dyn FnMut(Token, Version) -> bool,
-        visit: &mut dyn FnMut(&Mutation<'_>),
-    ) -> Step<Option<Token>> {
-        self.scan_mutations(from, budget, wants, visit)
-    }
-
-    fn walk_versions(
-        &self,
-        span: Stretch,
-        budget: usize,
-        visit: &mut dyn FnMut(Token, Version),
-    ) -> Option<Token> {
-        self.scan_index(span, budget, visit)
-    }
-
-    fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
-        self.purge_range(first, last, budget)
-    }
-
-    fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
-        self.purge_tombstones(from, through, budget)
-    }
-
-    fn rekey(&mut self, token_key: &TokenKey) -> bool {
-        let totals = self.index.totals();
-        if totals.key_count + totals.tombstone_count > 0 {
-            return false;
-        }
-        // Records purged under the previous token key must stay purged.
-        while !self.purges.is_empty()
-            && let Err(refusal) = self.purge_records(Token::MIN, Token::MAX)
-        {
-            if refusal != Refusal::Busy {
-                return false;
-            }
-            self.quiesce();
-        }
-        if !self.cache.rekey(token_key) {
-            return false;
-        }
-        self.token_key = token_key.clone();
-        self.log.token_key = token_key.id();
-        true
     }
 }
 
@@ -478,8 +383,10 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             next = Some(token);
         }
         for (key_id, indexed) in &found {
-            if let Some(token) = self.range.token_at(key_id.position) {
-                self.with_key(*key_id, indexed, |key| visit(self.entry(token, key, indexed)));
+            if let Some(token) = self.range.token_at(key_id.position)
+                && let Some(key) = self.key_of(*key_id, indexed)
+            {
+                visit(scan_entry(token, key, indexed));
             }
         }
         Step::Done(next)
@@ -499,8 +406,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
 
     fn random(&mut self, now: WallTime) -> Step<Option<Entry<'_>>> {
         self.now = now;
-        // A record loaded for one caller's sample is equally random for whichever caller comes
-        // first.
+        // Samples are interchangeable, so use any that has been loaded, whoever requested it.
         let is_read = |key_id: &KeyId| {
             self.find_live(*key_id, now).is_some_and(|indexed| self.has_key(*key_id, &indexed))
         };
@@ -517,7 +423,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             return Step::Loading(self.start_loading(requests, Purpose::Visit));
         }
         let token = self.range.token_at(key_id.position).unwrap_or(Token::MIN);
-        Step::Done(self.key_of(key_id, &indexed).map(|key| self.entry(token, key, &indexed)))
+        Step::Done(self.key_of(key_id, &indexed).map(|key| scan_entry(token, key, &indexed)))
     }
 
     fn idle_time(&self, token: Token, key: &[u8], now: WallTime) -> Option<Duration> {
@@ -535,7 +441,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         let indexed = self.find_live(self.key_id(token, key), now)?;
         let cached = self.cache.record_bytes(token, key, now).unwrap_or(0);
         // Report the larger size rather than the sum, because both hold the same record.
-        Some(cached.max(record_bytes(indexed.payload_bytes as usize) as u64))
+        Some(cached.max(indexed.record_bytes()))
     }
 
     fn clear(&mut self, version: Version) -> Result<(), Error> {
@@ -545,15 +451,7 @@ impl<D: Disk> Keyspace for FileStorage<D> {
             return Ok(());
         }
         let is_newest = version >= self.log.version_max;
-        let mutation = Mutation::new(b"", None, version);
-        let location = self.append(&Append {
-            kind: Kind::Clear,
-            origin: None,
-            mutation: &mutation,
-            token: Token::MIN,
-            fingerprint: 0,
-            priority: Priority::Deletion,
-        })?;
+        let location = self.append_marker(Kind::Clear, version)?;
         self.floor = self.floor.max(version);
         self.cleared = self.cleared.max(version);
         self.log.floor = self.floor;
@@ -607,4 +505,8 @@ impl<D: Disk> Keyspace for FileStorage<D> {
         self.cache.set_memory_limit(Some(self.cache_bytes_max.min(half)), Eviction::Lfu);
         self.is_reclaiming_memory = true;
     }
+}
+
+fn scan_entry<'a>(token: Token, key: &'a [u8], indexed: &Indexed) -> Entry<'a> {
+    Entry { token, key, version: indexed.version, expires_at: indexed.expires_at }
 }

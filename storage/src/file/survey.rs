@@ -4,8 +4,8 @@ use gridkv_cluster::Version;
 
 use super::failure::OpenFailure;
 use super::format::{
-    DATA_START, FirstBlock, HEADER_COUNT, SEGMENT_BYTES_MIN, SegmentHeader, SegmentId, Trailer,
-    first_block, read_trailer,
+    DATA_START, FirstBlock, HEADER_COUNT, LogLocation, SEGMENT_BYTES_MIN, SegmentHeader, SegmentId,
+    Trailer, first_block, read_trailer,
 };
 use super::log::{File, State};
 use super::recover::{Damage, ONE_HEADER};
@@ -21,7 +21,7 @@ pub(super) struct SurveyedSegment {
     /// Id of the hash key used for the tokens in the table of contents.
     pub(super) token_key: u64,
     /// In the first segment of a run, the location at which the preceding WAL ends.
-    pub(super) before: Option<(SegmentId, u32)>,
+    pub(super) before: Option<LogLocation>,
     /// True if one of the two header copies is blank.
     pub(super) has_blank_copy: bool,
 }
@@ -29,6 +29,7 @@ pub(super) struct SurveyedSegment {
 /// The files of a directory.
 #[derive(Default)]
 pub(super) struct Survey {
+    /// Indexed by file number.
     pub(super) files: Vec<Option<File>>,
     pub(super) found: Vec<SurveyedSegment>,
     pub(super) version_max: Version,
@@ -43,11 +44,9 @@ pub(super) struct Survey {
     pub(super) half_free: Vec<FileId>,
 }
 
-/// The state of a file's header.
 enum HeaderState {
     /// Both copies are the same.
     Intact(SegmentHeader),
-    /// One copy is corrupt.
     OneCorrupt(SegmentHeader),
     /// One copy is blank: either a crash interrupted the first header write of a new file, or the
     /// copy is corrupt.
@@ -62,11 +61,7 @@ enum HeaderState {
 
 impl HeaderState {
     fn of(blocks: &[u8]) -> Self {
-        let mut copies = [FirstBlock::Damaged; HEADER_COUNT];
-        for (copy, block) in copies.iter_mut().zip(blocks.chunks(BLOCK_BYTES)) {
-            *copy = first_block(block);
-        }
-        match copies {
+        match [first_block(&blocks[..BLOCK_BYTES]), first_block(&blocks[BLOCK_BYTES..])] {
             [FirstBlock::Header(one), FirstBlock::Header(other)] if one == other => {
                 Self::Intact(one)
             }
@@ -107,7 +102,6 @@ pub(super) fn survey<D: Disk>(disk: &mut D, segment_bytes: usize) -> Result<Surv
 }
 
 impl Survey {
-    /// Classifies one file and adds it to the survey.
     fn take<D: Disk>(
         &mut self,
         disk: &mut D,
@@ -138,11 +132,13 @@ impl Survey {
                 (State::Releasing, None)
             }
             HeaderState::Damaged => {
-                self.damages.push(header_damage(name.clone(), None, DATA_START));
+                let part = "the header of the segment";
+                self.damages.push(Damage::new(name.clone(), None, 0, DATA_START, part));
                 (State::Damaged, None)
             }
             HeaderState::OneCorrupt(header) => {
-                self.damages.push(header_damage(name.clone(), header.segment, BLOCK_BYTES));
+                let damage = Damage::new(name.clone(), header.segment, 0, BLOCK_BYTES, ONE_HEADER);
+                self.damages.push(damage);
                 (State::Free, Some(header))
             }
             HeaderState::Intact(header) | HeaderState::OneBlank(header) => {
@@ -184,33 +180,16 @@ impl Survey {
     fn exclude_duplicates<D: Disk>(&mut self, disk: &D) {
         let mut last = None;
         self.found.retain(|found| {
-            let is_first = last != Some(found.id);
-            last = Some(found.id);
+            let is_first = last.replace(found.id) != Some(found.id);
             if !is_first {
                 let duplicate =
                     self.files[found.file.0 as usize].as_mut().expect("the segment has a file");
                 *duplicate = File::new(State::Damaged, SegmentId(0), duplicate.bytes);
-                self.damages.push(Damage {
-                    file: disk.name(found.file),
-                    segment: Some(found.id.0),
-                    offset: 0,
-                    bytes: 0,
-                    what: "the segment number, which another file also has",
-                });
+                let part = "the segment number, which another file also has";
+                self.damages.push(Damage::new(disk.name(found.file), Some(found.id), 0, 0, part));
             }
             is_first
         });
-    }
-}
-
-/// Describes damage to a file's header: to both copies if `bytes` spans both, otherwise to one.
-pub(super) fn header_damage(file: String, segment: Option<SegmentId>, bytes: usize) -> Damage {
-    Damage {
-        file,
-        segment: segment.map(|it| it.0),
-        offset: 0,
-        bytes: bytes as u64,
-        what: if bytes == DATA_START { "the header of the segment" } else { ONE_HEADER },
     }
 }
 

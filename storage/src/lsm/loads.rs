@@ -23,9 +23,9 @@ pub(super) struct TicketState {
     /// Keys pinned for the ticket.
     pub(super) pinned: SmallVec<[LoadKey; 1]>,
     missing_count: usize,
-    /// The start token of a scan whose blocks are fetched into the cache, and whether the fetch has
-    /// completed.
-    blocks: Option<(Token, bool)>,
+    /// The start token of a scan whose blocks are fetched into the cache.
+    blocks_from: Option<Token>,
+    are_blocks_cached: bool,
 }
 
 /// The tickets of a store, and the reads that they wait for.
@@ -43,20 +43,18 @@ pub(super) struct Loads {
 }
 
 impl Loads {
-    /// Creates a ticket that holds nothing and is not ready.
-    fn ticket(&mut self) -> Ticket {
+    fn ticket(&mut self, state: TicketState) -> Ticket {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
-        self.state.insert(ticket, TicketState::default());
+        self.state.insert(ticket, state);
         ticket
     }
 
-    /// Creates a ticket that becomes ready when all `names` have been read. Also returns the names
+    /// Creates a ticket that becomes ready when all keys have been read. Also returns the keys
     /// that are not being read already.
     pub(super) fn wait_for(&mut self, names: Vec<LoadKey>) -> (Ticket, Vec<LoadKey>) {
-        let ticket = self.ticket();
-        let state = self.state.get_mut(&ticket).expect("the ticket is open");
-        state.missing_count = names.len();
+        let ticket =
+            self.ticket(TicketState { missing_count: names.len(), ..TicketState::default() });
         if names.is_empty() {
             self.ready.push_back((ticket, Ok(())));
         }
@@ -74,38 +72,35 @@ impl Loads {
 
     /// Creates a ticket for fetching the blocks that start at token `from`.
     pub(super) fn wait_for_blocks(&mut self, from: Token) -> Ticket {
-        let ticket = self.ticket();
-        self.state.get_mut(&ticket).expect("the ticket is open").blocks = Some((from, false));
         self.request_count += 1;
-        ticket
+        self.ticket(TicketState { blocks_from: Some(from), ..TicketState::default() })
     }
 
     /// Marks a ticket as holding blocks that were fetched for another ticket.
     pub(super) fn share_blocks(&mut self, ticket: Ticket, from: Token) {
         if let Some(state) = self.state.get_mut(&ticket) {
-            state.blocks = Some((from, true));
+            state.blocks_from = Some(from);
+            state.are_blocks_cached = true;
         }
     }
 
     /// Creates a ticket that becomes ready when the tree has absorbed pending writes.
     pub(super) fn wait_for_space(&mut self) -> Ticket {
-        let ticket = self.ticket();
+        let ticket = self.ticket(TicketState::default());
         self.space.push(ticket);
         ticket
     }
 
     /// Creates a ticket that is immediately ready with an error.
     pub(super) fn fail(&mut self, error: ReadError) -> Ticket {
-        let ticket = self.ticket();
+        let ticket = self.ticket(TicketState::default());
         self.ready.push_back((ticket, Err(error)));
         ticket
     }
 
     /// Creates a ticket for a key that was read synchronously. It is never reported as ready.
     pub(super) fn pinned_ticket(&mut self, name: LoadKey) -> Ticket {
-        let ticket = self.ticket();
-        self.state.get_mut(&ticket).expect("the ticket is open").pinned.push(name);
-        ticket
+        self.ticket(TicketState { pinned: SmallVec::from_buf([name]), ..TicketState::default() })
     }
 
     pub(super) fn wake_space_waiters(&mut self) {
@@ -114,10 +109,9 @@ impl Loads {
 
     /// Returns true if the blocks starting at `from` were fetched for a ticket that is still held.
     pub(super) fn has_blocks(&self, from: Token) -> bool {
-        self.state.values().any(|state| state.blocks == Some((from, true)))
+        self.state.values().any(|state| state.are_blocks_cached && state.blocks_from == Some(from))
     }
 
-    /// Returns true if a read of the key is in flight.
     pub(super) fn is_being_read(&self, token: Token, key: &[u8]) -> bool {
         !self.reading.is_empty() && self.reading.contains_key(&(token, key.into()))
     }
@@ -131,11 +125,12 @@ impl Loads {
                 state.pinned.push(name.clone());
                 pin_count += 1;
             }
+            if state.missing_count == 0 {
+                continue;
+            }
             // An error makes the ticket ready, even if it is waiting for other keys.
-            let is_done = state.missing_count == 1 || result.is_err() && state.missing_count > 0;
-            state.missing_count =
-                if result.is_err() { 0 } else { state.missing_count.saturating_sub(1) };
-            if is_done {
+            state.missing_count = if result.is_err() { 0 } else { state.missing_count - 1 };
+            if state.missing_count == 0 {
                 self.ready.push_back((ticket, result.clone()));
             }
         }
@@ -145,14 +140,14 @@ impl Loads {
     /// Handles the completion of a block fetch for a scan.
     pub(super) fn on_cached(&mut self, ticket: Ticket, result: Result<(), ReadError>) {
         if let Some(state) = self.state.get_mut(&ticket) {
-            state.blocks = state.blocks.map(|(from, _)| (from, true));
+            state.are_blocks_cached = true;
             self.ready.push_back((ticket, result));
         }
     }
 
     /// Creates a ticket for a listing that is requested later. See [`Loads::count_request`].
     pub(super) fn wait_for_listing(&mut self) -> Ticket {
-        self.ticket()
+        self.ticket(TicketState::default())
     }
 
     pub(super) fn on_listed(&mut self, ticket: Ticket, result: Result<(), ReadError>) {
@@ -181,7 +176,6 @@ impl Loads {
         self.request_count > 0
     }
 
-    /// Counts a reply from a reader thread.
     pub(super) fn count_reply(&mut self, completion: &Completion) {
         let is_being_read = matches!(
             completion,

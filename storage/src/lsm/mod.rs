@@ -4,7 +4,7 @@
 //! ```text
 //!   get ---> resident --> cache --(neither)--> unknown: load, then get again
 //!   apply -> look up the current record as for get -> compare versions -> resident, batch
-//!   turn --> send the batch to the writer and reads to the readers; process their completions
+//!   tick --> send the batch to the writer and reads to the readers; process their completions
 //! ```
 //!
 //! | module | responsibility |
@@ -12,7 +12,7 @@
 //! | `record` | the encoding of keys and values in the trees |
 //! | `resident` | records that must stay in memory |
 //! | `loads` | tickets and the operations that they wait for |
-//! | `names` | scans in key order |
+//! | `range_scan` | scans in key order |
 //! | `scan` | scans in token order |
 //! | `store` | the `Storage` implementation |
 //! | `threads` | all blocking work |
@@ -30,7 +30,7 @@
 //! # Blocking on the core
 //!
 //! A scan first has a reader thread fetch its blocks into the cache, and then reads them from the
-//! cache on the core, where it also sees the latest writes. `Replicable::walk_versions` and the
+//! cache on the core, where it also sees the latest writes. `Replicable::scan_versions` and the
 //! steps that purge or reclaim records cannot wait. They read synchronously on the core and
 //! prefetch the next blocks.
 
@@ -59,7 +59,7 @@ use self::names::Listings;
 use self::record::{RecordMeta, StoreState, Stored, expiry_key, tree_key};
 use self::resident::Resident;
 use self::scan::ScannedRecord;
-use self::threads::{Completion, Job, Readers, ReplySender, Sync, Trees, Writer};
+use self::threads::{Completion, Job, Readers, ReplySender, SyncPolicy, Trees, Writer};
 use crate::backend::{
     DiskOptions, Durability, Error, Eviction, Keyspace as _, LogPosition, Observer, Options,
     ReadError, RemovalCause, Storage, StoreEvent, Tombstones,
@@ -70,11 +70,12 @@ use crate::memory::MemoryStorage;
 use crate::registry::{Backend, OpenError, Retention};
 use crate::table::item::{KEY_LEN_MAX, VALUE_LEN_MAX};
 
-/// The record cache gets this fraction (one in this many bytes) of the cache memory. The rest
-/// caches tree blocks.
+/// The record cache gets the cache memory divided by this. The rest caches tree blocks.
 const RECORDS_SHARE: u64 = 4;
 /// Maximum bytes of writes waiting for the tree, unless the memory limit implies less.
 const RESIDENT_BYTES_MAX: u64 = 32 << 20;
+/// Lower bound on the memtable size that a memory limit may impose.
+const MEMTABLE_BYTES_MIN: u64 = 4 << 20;
 
 /// A store that keeps its records in LSM trees on disk.
 pub(crate) struct LsmStorage {
@@ -113,8 +114,7 @@ pub(crate) struct LsmStorage {
     /// Free disk space at the last check, in bytes.
     free_bytes: u64,
     has_failed: bool,
-    /// The key in `expiries` at which the expiry sweep resumes. Earlier entries have been
-    /// reclaimed.
+    /// The key in `expiries` at which the expiry sweep resumes.
     expiries_from: Vec<u8>,
     /// The earliest expiry key in the batch that is being written.
     written_expiry: Option<Vec<u8>>,
@@ -167,9 +167,7 @@ struct Counters {
 pub(crate) fn backend() -> Backend {
     let readers: Arc<Mutex<Option<Readers>>> = Arc::default();
     Backend::new(Retention::Disk, move |options| {
-        let failed = |error: Box<dyn std::error::Error + Send + std::marker::Sync>| {
-            OpenError::Backend(error)
-        };
+        let failed = OpenError::Backend;
         let mut readers = readers.lock().unwrap_or_else(PoisonError::into_inner);
         let readers = match &*readers {
             Some(readers) => readers.clone(),
@@ -206,8 +204,7 @@ impl LsmStorage {
             trees.clear()?;
         }
         let (completion, receiver) = mpsc::channel();
-        // If no wakeup channel can be created, the core polls for completions in its next
-        // iteration.
+        // Without a wakeup channel, the core polls for completions in its next iteration.
         let (bell, wakeup_sender) = Wakeup::new(&disk.io).ok().unzip();
         let replies = ReplySender { completion, wakeup_sender };
         let mut store = Self {
@@ -324,7 +321,7 @@ impl LsmStorage {
             }
             _ => batch.remove(records, tree_key),
         }
-        self.cache.forget(token, key);
+        self.cache.remove_record(token, key);
         let position = self.append();
         self.resident.write(token, key, stored, position);
     }
@@ -416,10 +413,10 @@ impl LsmStorage {
         self.counters.written_bytes += pending.bytes;
         self.written_expiry = pending.expiry;
         let sync = match self.durability {
-            _ if self.must_sync => Sync::Now,
-            Durability::Commit => Sync::Now,
-            Durability::Interval(time) => Sync::Within(time),
-            Durability::None => Sync::Deferred,
+            _ if self.must_sync => SyncPolicy::Now,
+            Durability::Commit => SyncPolicy::Now,
+            Durability::Interval(time) => SyncPolicy::Within(time),
+            Durability::None => SyncPolicy::Deferred,
         };
         self.must_sync = false;
         self.is_writing = true;
@@ -427,7 +424,7 @@ impl LsmStorage {
             self.writer.send(before);
         }
         let memtable_bytes_max =
-            self.memory_bytes_max.map_or(u64::MAX, |bytes| (bytes / 8).max(4 << 20));
+            self.memory_bytes_max.map_or(u64::MAX, |bytes| (bytes / 8).max(MEMTABLE_BYTES_MIN));
         self.writer.send(Job::Write {
             batch: pending.batch,
             through: self.appended,
@@ -436,14 +433,12 @@ impl LsmStorage {
         });
     }
 
-    /// Processes the completions from the background threads.
     fn reap(&mut self) {
         while let Ok(completion) = self.completion.try_recv() {
             self.on_completion(completion);
         }
     }
 
-    /// Handles one completion from a background thread.
     fn on_completion(&mut self, completion: Completion) {
         self.loads.count_reply(&completion);
         match completion {
@@ -470,7 +465,10 @@ impl LsmStorage {
                 self.loads.on_listed(ticket, result);
             }
             Completion::Failed(error) => {
-                tracing::error!(directory = %self.directory.display(), %error, "an LSM write failed; the shard is now read-only");
+                tracing::error!(
+                    directory = %self.directory.display(), %error,
+                    "an LSM write failed; the shard is now read-only"
+                );
                 self.has_failed = true;
                 self.is_writing = false;
                 self.loads.wake_space_waiters();

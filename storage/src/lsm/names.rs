@@ -1,8 +1,8 @@
 //! Range scans in key order.
 //!
 //! ```text
-//!   walk_range --> wait until the trees have all earlier writes --> a reader lists the keys
-//!              --> walk_range again: visit them
+//!   scan_range --> wait until the trees have all earlier writes --> a reader lists the keys
+//!              --> scan_range again: visit them
 //! ```
 //!
 //! Writes that exist only in memory are not ordered by key, so a range scan first waits for them to
@@ -34,15 +34,8 @@ pub(super) struct Query {
 /// The result of a query: keys with their expiries, and the key at which to resume.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
-    names: Vec<(Box<[u8]>, Option<WallTime>)>,
+    pub(super) names: Vec<(Box<[u8]>, Option<WallTime>)>,
     next: Option<Vec<u8>>,
-}
-
-#[cfg(test)]
-impl Listing {
-    pub(super) fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.names.iter().map(|(key, _)| &**key)
-    }
 }
 
 /// Queries that have not been sent yet, and results whose tickets have not been released.
@@ -73,7 +66,7 @@ impl Listings {
 }
 
 impl LsmStorage {
-    /// Performs one step of a range scan. See `Keyspace::walk_range`.
+    /// Performs one step of `Keyspace::scan_range`.
     pub(super) fn scan_names(
         &mut self,
         range: &KeyRange,
@@ -134,7 +127,8 @@ impl LsmStorage {
 impl Query {
     /// Lists the keys. Blocks the caller.
     pub(super) fn read(self, trees: &Trees) -> fjall::Result<Listing> {
-        let mut list = ListingBuilder::new(&self, trees);
+        let listing = Listing::default();
+        let mut list = ListingBuilder { query: &self, trees, listing, examined: 0, bytes: 0 };
         let KeyRange { first, end } = &self.range;
         if first.is_empty()
             && let Some(meta) = self.lookup(trees, &[])?
@@ -181,8 +175,7 @@ impl Query {
     }
 }
 
-/// The smallest keys, in order, among those that share their first [`record::LONG_PREFIX_BYTES`]
-/// bytes.
+/// The smallest keys among those that share their first [`record::LONG_PREFIX_BYTES`] bytes.
 #[derive(Default)]
 struct PrefixGroup(BTreeMap<Box<[u8]>, Option<WallTime>>);
 
@@ -201,7 +194,6 @@ impl PrefixGroup {
     }
 }
 
-/// Builds the result of a query.
 struct ListingBuilder<'q> {
     query: &'q Query,
     trees: &'q Trees,
@@ -211,11 +203,7 @@ struct ListingBuilder<'q> {
     bytes: usize,
 }
 
-impl<'q> ListingBuilder<'q> {
-    fn new(query: &'q Query, trees: &'q Trees) -> Self {
-        Self { query, trees, listing: Listing::default(), examined: 0, bytes: 0 }
-    }
-
+impl ListingBuilder<'_> {
     /// Adds the next key in order. Returns true if the listing is already full, in which case the
     /// next step starts at this key.
     fn add(&mut self, key: Box<[u8]>, expires_at: Option<WallTime>) -> fjall::Result<bool> {

@@ -41,7 +41,7 @@ const INLINE: u8 = 0;
 /// Tag: the value is in `values`, and the mutation holds only its length.
 const SEPARATED: u8 = 1;
 
-/// Returns the tree key of a record.
+/// Returns the key of a record in `records` and `values`.
 pub(super) fn tree_key(token_key: &TokenKey, token: Token, key: &[u8]) -> Vec<u8> {
     let (prefix, rest) = key.split_at(key.len().min(KEY_BYTES_MAX));
     let mut bytes = Vec::with_capacity(TOKEN_BYTES + prefix.len() + size_of::<u64>());
@@ -79,8 +79,7 @@ pub(super) fn name<'a>(token_key: &TokenKey, key: &'a [u8]) -> Cow<'a, [u8]> {
     Cow::Owned([&key[..LONG_PREFIX_BYTES], &hash].concat())
 }
 
-/// Encodes a record's value in `names`: its expiry and, if the key is longer than its name, the
-/// full key.
+/// Encodes a value of `names`: the expiry and, if the key is longer than its name, the full key.
 pub(super) fn encode_named(key: &[u8], expires_at: Option<WallTime>) -> Vec<u8> {
     let millis = expires_at.map_or(NEVER, WallTime::as_millis).to_be_bytes();
     if key.len() > NAME_BYTES_MAX {
@@ -127,8 +126,7 @@ impl RecordMeta {
         self.value_len.is_some()
     }
 
-    /// Returns the expiry that `names` must hold for the record, or `None` if it must have no
-    /// entry.
+    /// Returns the expiry that `names` holds for the record, or `None` if it has no entry there.
     pub(super) fn name(&self) -> Option<Option<WallTime>> {
         self.is_value().then_some(self.expires_at)
     }
@@ -172,8 +170,7 @@ impl Stored {
         }
     }
 
-    /// Encodes the record with its value replaced by its length, as if the value were stored
-    /// separately.
+    /// Encodes the record with its value replaced by its length.
     pub(super) fn outline(mutation: &Mutation<'_>) -> Self {
         let length = mutation.value.map_or(0, <[u8]>::len) as u64;
         let length = length.to_be_bytes();

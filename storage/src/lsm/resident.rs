@@ -93,7 +93,7 @@ impl Resident {
         (&mut entries[at], &mut self.bytes)
     }
 
-    /// Records a write.
+    /// Replaces a key's record. The key stays resident until the tree has the write.
     pub(super) fn write(
         &mut self,
         token: Token,
@@ -121,8 +121,7 @@ impl Resident {
         }
     }
 
-    /// Releases one pin of a key. If the key no longer needs to be resident, removes and returns
-    /// its entry.
+    /// Releases one pin. Removes and returns the entry if it no longer needs to be resident.
     pub(super) fn unpin(&mut self, token: Token, key: &[u8], is_being_read: bool) -> Option<Entry> {
         let settled = self.settled;
         let (entry, _) = self.entry(token, key);
@@ -143,8 +142,7 @@ impl Resident {
     }
 
     /// Records that the tree has all writes up to `through`. Removes the entries that no longer
-    /// need to be resident and passes them to `on_release`, except for keys for which `is_being_read` reports
-    /// an in-flight read.
+    /// need to be resident and passes them to `on_release`.
     pub(super) fn settle(
         &mut self,
         through: LogPosition,
@@ -152,12 +150,15 @@ impl Resident {
         mut on_release: impl FnMut(Token, Entry),
     ) {
         self.settled = through;
-        while let Some((_, token)) = self.written.front().copied().filter(|(at, _)| *at <= through)
+        while let Some(&(position, token)) = self.written.front()
+            && position <= through
         {
             self.written.pop_front();
             let Some(entries) = self.by_token.get(&token) else { continue };
-            let is_releasable = |it: &&Entry| {
-                it.pin_count == 0 && it.written_at <= through && !is_being_read(token, &it.key)
+            let is_releasable = |entry: &&Entry| {
+                entry.pin_count == 0
+                    && entry.written_at <= through
+                    && !is_being_read(token, &entry.key)
             };
             let released: SmallVec<[Box<[u8]>; 1]> =
                 entries.iter().filter(is_releasable).map(|it| it.key.clone()).collect();
@@ -169,13 +170,14 @@ impl Resident {
 
     /// Returns the records with versions up to `version`.
     pub(super) fn up_to(&self, version: Version) -> Vec<(Token, Box<[u8]>, RecordMeta)> {
-        let all =
-            self.by_token.iter().flat_map(|(token, it)| it.iter().map(move |it| (*token, it)));
-        let meta = all.filter_map(|(token, entry)| {
-            let meta = entry.stored.as_ref()?.meta(entry.key.len());
-            Some((token, entry.key.clone(), meta))
-        });
-        meta.filter(|(_, _, meta)| meta.version <= version).collect()
+        let mut records = Vec::new();
+        for (token, entries) in &self.by_token {
+            records.extend(entries.iter().filter_map(|entry| {
+                let meta = entry.stored.as_ref()?.meta(entry.key.len());
+                (meta.version <= version).then(|| (*token, entry.key.clone(), meta))
+            }));
+        }
+        records
     }
 
     /// Marks all resident keys as deleted by a write at position `at`.

@@ -42,7 +42,7 @@ impl ScannedRecord {
 impl LsmStorage {
     /// Returns the records of a token range in order, and the token at which to resume. Stops after
     /// examining about `budget` records.
-    pub(super) fn scan(
+    pub(super) fn scan_visible(
         &self,
         span: Stretch,
         budget: usize,
@@ -52,7 +52,7 @@ impl LsmStorage {
         Ok((found, next))
     }
 
-    /// Like [`LsmStorage::scan`], but includes cleared records.
+    /// Like [`Self::scan_visible`], but includes cleared records.
     pub(super) fn scan_raw(
         &self,
         Stretch { first, last }: Stretch,
@@ -67,7 +67,8 @@ impl LsmStorage {
         let mut tree_cursor = TreeCursor::new(&self.trees, first, last);
         let mut resident = self.resident.range(first..=last).peekable();
         loop {
-            let next = [tree_cursor.token()?, resident.peek().map(|(token, _)| *token)];
+            let in_tree = tree_cursor.fill()?.map(|record| record.token);
+            let next = [in_tree, resident.peek().map(|(token, _)| *token)];
             let Some(token) = next.into_iter().flatten().min() else { return Ok((found, None)) };
             let stop = Token(token.0 & !(CURSOR_ALIGNMENT - 1));
             if (examined >= budget.max(1) || value_bytes >= STEP_BYTES_MAX)
@@ -76,7 +77,8 @@ impl LsmStorage {
                 return Ok((found, Some(stop)));
             }
             last_seen = Some(token);
-            let entries = resident.next_if(|(it, _)| *it == token).map_or(&[][..], |(_, it)| it);
+            let entries = resident.next_if(|(next, _)| *next == token);
+            let entries = entries.map_or(&[][..], |(_, entries)| entries);
             let start = found.len();
             while let Some(record) = tree_cursor.take(token)? {
                 examined += 1;
@@ -99,7 +101,7 @@ impl LsmStorage {
         }
     }
 
-    /// Like [`LsmStorage::scan`], but first has a reader thread fetch the blocks into the cache.
+    /// Like [`Self::scan_visible`], but first has a reader thread fetch the blocks into the cache.
     pub(super) fn scan_cached(
         &mut self,
         from: Token,
@@ -110,7 +112,7 @@ impl LsmStorage {
         if !self.loads.has_blocks(from) {
             return Step::Loading(self.fetch_blocks(from, budget));
         }
-        match self.scan(Stretch { first: from, last: Token::MAX }, budget) {
+        match self.scan_visible(Stretch { first: from, last: Token::MAX }, budget) {
             Ok(found) => Step::Done(found),
             Err(error) => {
                 let error = self.read_error(&error);
@@ -119,8 +121,7 @@ impl LsmStorage {
         }
     }
 
-    /// Has a reader thread load the blocks of `count` records into the cache, and returns the
-    /// ticket to wait for.
+    /// Has a reader thread load the blocks of `count` records into the cache.
     pub(super) fn fetch_blocks(&mut self, from: Token, count: usize) -> Ticket {
         let ticket = self.loads.wait_for_blocks(from);
         let request = ReadRequest::Blocks { from, count, ticket: Some(ticket) };
@@ -143,8 +144,7 @@ impl LsmStorage {
         missing.map(|it| (it.token, it.key().into())).collect()
     }
 
-    /// Returns the records that have expired by `now`, earliest first, and the key at which to
-    /// resume.
+    /// Returns the expired records, earliest first, and the key at which to resume.
     pub(super) fn expired(
         &self,
         budget: usize,
@@ -190,7 +190,6 @@ impl TreeCursor {
         Self { records, next: None }
     }
 
-    /// Returns the next record without consuming it.
     fn fill(&mut self) -> fjall::Result<Option<&ScannedRecord>> {
         if self.next.is_none()
             && let Some(guard) = self.records.next()
@@ -199,11 +198,6 @@ impl TreeCursor {
             self.next = Some(read(&key, record)?);
         }
         Ok(self.next.as_ref())
-    }
-
-    /// Returns the token of the next record.
-    fn token(&mut self) -> fjall::Result<Option<Token>> {
-        Ok(self.fill()?.map(|found| found.token))
     }
 
     /// Returns the next record if it has this token.

@@ -7,7 +7,7 @@ use gridkv_cluster::{Instant, Mutation, Token, TokenKey, Version, WallTime};
 
 use super::loads::LoadKey;
 use super::record::{self, RecordMeta, StoreState, Stored, Totals};
-use super::resident::Entry as Resident;
+use super::resident::Entry as ResidentEntry;
 use super::scan::ScannedRecord;
 use super::threads::{DELETION_BYTES_MIN, FREE_BYTES_MIN, Job, ReadRequest};
 use super::{Draw, LsmStorage, Pending, check_size, put_record};
@@ -24,8 +24,7 @@ const LOADED_COUNT_MAX: usize = 64;
 const PENDING_SAMPLES_MAX: usize = 255;
 /// Number of consecutive records from which a random one is chosen.
 const DRAW_COUNT: usize = 32;
-/// Number of records that [`Keyspace::clear`] examines immediately if it cannot simply empty the
-/// trees.
+/// Records that [`Keyspace::clear`] examines immediately if it cannot simply empty the trees.
 const CLEARED_PER_CALL: usize = 4_096;
 /// Number of records examined in each event loop iteration after that.
 const CLEARED_PER_TICK: usize = 256;
@@ -87,15 +86,13 @@ impl Records for LsmStorage {
     }
 
     fn peek(&self, token: Token, key: &[u8], now: WallTime) -> Lookup<'_> {
-        match self.resident.find(token, key) {
-            Some(entry) => lookup(entry, now),
-            None => match self.cache.find_record(token, key) {
-                Some(record) if record.expires_at.is_none_or(|at| at > now) => {
-                    Lookup::Found(record)
-                }
-                Some(_) => Lookup::Absent,
-                None => Lookup::Unknown,
-            },
+        if let Some(entry) = self.resident.find(token, key) {
+            return lookup(entry, now);
+        }
+        match self.cache.find_record(token, key) {
+            Some(record) if record.expires_at.is_none_or(|at| at > now) => Lookup::Found(record),
+            Some(_) => Lookup::Absent,
+            None => Lookup::Unknown,
         }
     }
 
@@ -272,9 +269,7 @@ impl Replicable for LsmStorage {
             return self.cache.find_record(token, key).map_or(Accepted::Unknown, Accepted::Value);
         };
         let Some(stored) = &entry.stored else { return Accepted::Nothing };
-        let Some(mutation) = stored.mutation(&entry.key) else {
-            unreachable!("a resident record has its value")
-        };
+        let mutation = stored.mutation(&entry.key).expect("a resident record has its value");
         match (Record::of(&mutation), mutation.expires_at) {
             (Some(record), _) => Accepted::Value(record),
             (None, Some(expires_at)) => Accepted::Ended(mutation.version, expires_at),
@@ -428,8 +423,7 @@ impl Keyspace for LsmStorage {
         if key_count == 0 {
             return Step::Done(None);
         }
-        // Blocks fetched for one caller's sample are equally random for whichever caller comes
-        // first.
+        // Samples are interchangeable, so use any that has been loaded, whoever requested it.
         let read = self.draws.iter().position(|draw| self.loads.has_blocks(draw.from));
         let draw = read.and_then(|at| self.draws.remove(at)).unwrap_or_else(|| {
             let (first, last) = (self.range.first().0, self.range.last().0);
@@ -498,7 +492,8 @@ impl Keyspace for LsmStorage {
             return Ok(());
         }
         state.totals = Totals::default();
-        (self.clearing_from, self.wiped) = (None, version);
+        self.clearing_from = None;
+        self.wiped = version;
         state.is_sweeping = false;
         self.pending = Pending::new(&self.trees);
         let mut intent = Box::new(self.trees.database.batch());
@@ -548,8 +543,7 @@ impl LsmStorage {
         self.draws.push_front(draw);
     }
 
-    /// Starts reading the keys that are not being read already, and returns a ticket for all of
-    /// them.
+    /// Starts reading the keys that are not being read yet, and returns a ticket for all of them.
     fn read_all(&mut self, names: Vec<LoadKey>) -> Ticket {
         let (ticket, new) = self.loads.wait_for(names);
         for (token, key) in new {
@@ -618,19 +612,21 @@ impl LsmStorage {
     /// Runs a scan step for a caller that cannot wait. An error is counted as damage, because the
     /// scan is then incomplete.
     fn scan_blocking(&self, span: Stretch, budget: usize) -> (Vec<ScannedRecord>, Option<Token>) {
-        self.scan(span, budget).unwrap_or_else(|error| {
+        self.scan_visible(span, budget).unwrap_or_else(|error| {
             self.report_damage(&error);
             (Vec::new(), None)
         })
     }
 
     fn report_damage(&self, error: &fjall::Error) {
-        tracing::error!(directory = %self.directory.display(), %error, "cannot read records during a scan");
+        tracing::error!(
+            directory = %self.directory.display(), %error, "cannot read records during a scan"
+        );
         self.counters.damaged_count.set(self.counters.damaged_count.get() + 1);
     }
 }
 
-fn lookup(entry: &Resident, now: WallTime) -> Lookup<'_> {
+fn lookup(entry: &ResidentEntry, now: WallTime) -> Lookup<'_> {
     let mutation = entry.stored.as_ref().and_then(|stored| stored.mutation(&entry.key));
     let record = mutation.as_ref().and_then(Record::of);
     record

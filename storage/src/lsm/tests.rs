@@ -30,11 +30,7 @@ fn options(directory: &Path, durability: Durability, options: &Options) -> Optio
 
 fn open(directory: &TempDir, tombstones: Tombstones) -> Box<dyn Storage> {
     let options = options(directory.path(), Durability::Commit, &contract::options(tombstones));
-    Registry::new()
-        .get("lsm")
-        .expect("the backend is built in")
-        .open(&options)
-        .expect("the directory is sound")
+    Registry::new().get("lsm").unwrap().open(&options).unwrap()
 }
 
 #[test]
@@ -45,11 +41,7 @@ fn lsm_satisfies_the_contract() {
         let directory = tempfile::tempdir().expect("a temporary directory can be created");
         let options = options(directory.path(), Durability::None, requested);
         directories.borrow_mut().push(directory);
-        registry
-            .get("lsm")
-            .expect("the backend is built in")
-            .open(&options)
-            .expect("the directory is empty")
+        registry.get("lsm").unwrap().open(&options).unwrap()
     });
 }
 
@@ -58,8 +50,7 @@ fn apply(store: &mut dyn Storage, mutation: &Mutation<'_>) {
 }
 
 fn set(store: &mut dyn Storage, key: &[u8], value: &[u8], number: u64) {
-    let version = version(number);
-    apply(store, &Mutation::new(key, Some(value), version));
+    apply(store, &Mutation::new(key, Some(value), version(number)));
 }
 
 fn delete(store: &mut dyn Storage, key: &[u8], number: u64) {
@@ -96,15 +87,15 @@ fn crash(directory: &TempDir) -> TempDir {
     let from = directory.path().join(LSM_DIRECTORY);
     let listing = || {
         let found = Command::new("find").arg(&from).args(["-printf", "%p %s %T@\n"]).output();
-        found.expect("find is there").stdout
+        found.expect("`find` is installed").stdout
     };
     let copy = |_| {
         let (image, before) = (tempfile::tempdir().ok()?, listing());
         let mut cp = Command::new("cp");
         let copied = cp.args(["-r", "--sparse=always"]).args([&from, image.path()]).status();
-        (copied.expect("cp is there").success() && listing() == before).then_some(image)
+        (copied.expect("`cp` is installed").success() && listing() == before).then_some(image)
     };
-    (0..100).find_map(copy).expect("the files come to rest")
+    (0..100).find_map(copy).expect("the files stop changing")
 }
 
 #[test]
@@ -169,12 +160,10 @@ fn flush_survives_a_crash_at_any_point() {
 #[test]
 fn late_read_revives_no_overwritten_value() {
     let directory = tempfile::tempdir().unwrap();
-    drop({
-        let mut store = open(&directory, Tombstones::Drop);
-        set(&mut *store, b"k", b"old", 1);
-        wait_until_durable(&mut *store);
-        store
-    });
+    let mut store = open(&directory, Tombstones::Drop);
+    set(&mut *store, b"k", b"old", 1);
+    wait_until_durable(&mut *store);
+    drop(store);
     let mut store = open(&directory, Tombstones::Drop);
     let token = token_of(b"k");
     // This read's result is not processed until the write is in the tree.
@@ -287,7 +276,7 @@ fn idle_store_has_no_io_in_flight() {
         if is_written && !io.has_submissions() && io.in_flight() == 0 {
             return;
         }
-        assert!(std::time::Instant::now() < until, "it waits for what never comes");
+        assert!(std::time::Instant::now() < until, "the idle store still has I/O in flight");
         io.drive(false).unwrap();
         std::thread::yield_now();
     }
@@ -309,8 +298,8 @@ fn range_omits_keys_pending_removal() {
     let mut list = || store.walk_range(&KeyRange::default(), 100, START, &mut |_| {});
     assert!(matches!(list(), Some(Step::Loading(_))));
     // Query the trees as they are now, before the first removals are written.
-    let names = |listing: names::Listing| listing.keys().map(<[u8]>::to_vec).collect::<Vec<_>>();
     let (_, _, mut query) = store.listings.waiting.pop().unwrap();
     query.count = usize::MAX;
-    assert_eq!(names(query.read(&store.trees).unwrap()), [b"key:4999"]);
+    let listing = query.read(&store.trees).unwrap();
+    assert_eq!(listing.names, [(Box::<[u8]>::from(&b"key:4999"[..]), None)]);
 }

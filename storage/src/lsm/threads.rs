@@ -64,10 +64,6 @@ pub(super) struct Trees {
 
 impl Trees {
     /// Opens the trees in a directory, creating them if necessary.
-    ///
-    /// # Errors
-    ///
-    /// Any error from fjall.
     pub(super) fn open(directory: &Path, cache_bytes: u64) -> fjall::Result<Self> {
         let directory = directory.to_owned();
         // fjall's threads inherit the affinity and priority of the thread that opens the database.
@@ -214,7 +210,7 @@ fn reset_affinity() {
 
 /// Determines when a batch must be durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Sync {
+pub(super) enum SyncPolicy {
     Now,
     Within(Duration),
     Deferred,
@@ -224,9 +220,13 @@ pub(super) enum Sync {
 pub(super) enum Job {
     /// Writes a batch, after which the tree has all writes up to `through`. If the memtables then
     /// exceed `memtable_bytes_max`, they are flushed before the next batch.
-    Write { batch: Box<OwnedWriteBatch>, through: LogPosition, sync: Sync, memtable_bytes_max: u64 },
-    /// Removes all records. `intent` is written first to record the intent, in case the process
-    /// exits during the operation.
+    Write {
+        batch: Box<OwnedWriteBatch>,
+        through: LogPosition,
+        sync: SyncPolicy,
+        memtable_bytes_max: u64,
+    },
+    /// Removes all records. `intent` is made durable first, so that recovery can finish the job.
     Clear { intent: Box<OwnedWriteBatch> },
     /// Makes everything durable.
     Sync,
@@ -259,6 +259,7 @@ pub(super) enum Completion {
         through: LogPosition,
         is_durable: bool,
         free_bytes: u64,
+        /// False for a timed sync, which the store did not request.
         is_job: bool,
         nanos: u64,
     },
@@ -307,9 +308,16 @@ impl Writer {
         let (jobs, receiver) = crossbeam_channel::unbounded();
         let thread = thread::Builder::new().name("lsm-write".to_owned()).spawn(move || {
             reset_affinity();
-            let reclaimed = (LogPosition::default(), None);
-            let (written, due_at, space) = (LogPosition::default(), None, None);
-            WriterState { trees, replies, written, due_at, space, reclaimed }.run(&receiver);
+            let written = LogPosition::default();
+            WriterState {
+                trees,
+                replies,
+                written,
+                due_at: None,
+                space: None,
+                reclaimed: (written, None),
+            }
+            .run(&receiver);
         })?;
         Ok(Self { jobs: Some(jobs), thread: Some(thread) })
     }
@@ -323,14 +331,12 @@ impl Writer {
     pub(super) fn end(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {
-            // A panic has already been logged, and the store will see that its last batch was not
-            // written.
+            // A panic has been logged, and the store will see that its last batch was not written.
             let _ = thread.join();
         }
     }
 }
 
-/// The state of a writer thread.
 struct WriterState {
     trees: Trees,
     replies: ReplySender,
@@ -355,7 +361,10 @@ impl WriterState {
                 Err(RecvTimeoutError::Timeout) => catch_panic(|| self.sync(false)),
                 Err(RecvTimeoutError::Disconnected) => {
                     if let Err(error) = self.trees.database.persist(PersistMode::SyncAll) {
-                        tracing::error!(%error, "cannot sync an LSM store at shutdown; its last writes may be lost");
+                        tracing::error!(
+                            %error,
+                            "cannot sync an LSM store at shutdown; its last writes may be lost"
+                        );
                     }
                     return;
                 }
@@ -371,18 +380,16 @@ impl WriterState {
         match job {
             Job::Write { batch, through, sync, memtable_bytes_max } => {
                 let started_at = Instant::now();
-                let mode =
-                    if sync == Sync::Now { PersistMode::SyncData } else { PersistMode::Buffer };
+                let is_durable = sync == SyncPolicy::Now;
+                let mode = if is_durable { PersistMode::SyncData } else { PersistMode::Buffer };
                 batch.durability(Some(mode)).commit()?;
                 self.written = through;
                 match sync {
-                    Sync::Now => self.due_at = None,
-                    Sync::Within(time) => {
-                        self.due_at.get_or_insert(started_at + time);
-                    }
-                    Sync::Deferred => {}
+                    SyncPolicy::Now => self.due_at = None,
+                    SyncPolicy::Within(time) => _ = self.due_at.get_or_insert(started_at + time),
+                    SyncPolicy::Deferred => {}
                 }
-                self.report_written(sync == Sync::Now, true, started_at);
+                self.report_written(is_durable, true, started_at);
                 if self.trees.database.write_buffer_size() > memtable_bytes_max {
                     self.trees.flush()?;
                 }
@@ -419,13 +426,11 @@ impl WriterState {
         self.replies.send(Completion::Written { through, is_durable, free_bytes, is_job, nanos });
     }
 
-    /// Returns the free disk space, after first reclaiming the space of recent deletions if it is
-    /// low.
+    /// Returns the free disk space. If it is low, first reclaims the space of recent deletions.
     fn reclaim_if_low(&mut self) -> u64 {
         let free_bytes = self.trees.free_bytes();
         let (through, at) = self.reclaimed;
-        // Reclaiming flushes the memtables to new files first, and fjall does not survive a failed
-        // write.
+        // Reclaiming first flushes the memtables, and fjall does not survive a failed write.
         let needed_bytes = FLUSH_BYTES_MIN + 2 * self.trees.database.write_buffer_size();
         if free_bytes >= FREE_BYTES_MIN
             || free_bytes < needed_bytes
@@ -472,7 +477,6 @@ impl Readers {
     }
 }
 
-/// Executes a read request. Blocks the caller.
 fn fetch(trees: &Trees, request: ReadRequest) -> Completion {
     match request {
         ReadRequest::Record { token, key, tree_key } => {

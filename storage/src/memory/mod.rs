@@ -5,8 +5,7 @@
 //! # Invariants
 //!
 //! - From `expires_at` on, a record is invisible to all client-facing calls, whether or not it has
-//!   been reclaimed. Replicas still receive it as it was accepted, because the store does not
-//!   decide when it finally ends.
+//!   been reclaimed. Replication still sees it as it was accepted.
 //! - With [`Tombstones::Keep`], only [`Keyspace::collect_expired`] frees the value of an expired
 //!   record.
 //! - A version at or below the floor does not create a record.
@@ -111,7 +110,6 @@ impl MemoryStorage {
         store
     }
 
-    /// Returns the slot of the key's live record.
     fn find_live(&self, token: Token, key: &[u8], now: WallTime) -> Option<SlotRef> {
         self.table.find(token, key).filter(|slot| is_live(self.table.item(*slot), now))
     }
@@ -206,7 +204,8 @@ impl MemoryStorage {
     /// Visits the items of a token range, and returns the token at which to resume.
     fn scan_items(
         &self,
-        Stretch { first: from, last: to }: Stretch,
+        from: Token,
+        to: Token,
         budget: usize,
         visit: &mut dyn FnMut(Token, Item<'_>),
     ) -> Option<Token> {
@@ -214,13 +213,8 @@ impl MemoryStorage {
         if !self.range.contains(from) && from > first {
             return None;
         }
-        let next = self.table.walk(
-            self.range.position(from.max(first)),
-            self.range.position(to.min(last)),
-            budget,
-            visit,
-        )?;
-        self.range.token_at(next)
+        let [from, to] = [from.max(first), to.min(last)].map(|it| self.range.position(it));
+        self.range.token_at(self.table.walk(from, to, budget, visit)?)
     }
 
     fn entry(&self, slot: SlotRef) -> Entry<'_> {
@@ -230,7 +224,7 @@ impl MemoryStorage {
 
     fn random_slot(&mut self, now: WallTime) -> Option<SlotRef> {
         for _ in 0..DRAW_COUNT_MAX {
-            if let Some(slot) = self.draw()
+            if let Some(slot) = self.table.draw(&mut self.rng)
                 && is_live(self.table.item(slot), now)
             {
                 return Some(slot);
@@ -240,9 +234,13 @@ impl MemoryStorage {
         self.table.find_first(segment, bucket, RANDOM_SEARCH_SLOTS, |item| is_live(item, now))
     }
 
-    /// Samples a few random slots and returns an item if one is occupied.
-    fn draw(&mut self) -> Option<SlotRef> {
-        self.table.draw(&mut self.rng)
+    /// Removes all items up to `version`. Their memory is freed later, by [`Self::reclaim`].
+    fn clear_table(&mut self, version: Version) {
+        let teardown = self.table.clear(version);
+        if !teardown.is_empty() {
+            self.teardowns.push_back(teardown);
+        }
+        self.sweep = Sweep::default();
     }
 }
 
@@ -277,12 +275,11 @@ impl MemoryStorage {
         let share = self.memory_bytes_max.map_or(u64::MAX, |bytes| bytes / CACHED_SHARE);
         let is_large = Table::item_bytes(mutation) > share;
         if is_large || self.apply_value(token, mutation, slot, now).is_err() {
-            self.forget(token, mutation.key);
+            self.remove_record(token, mutation.key);
         }
     }
 
-    /// Drops the record of a key.
-    pub(crate) fn forget(&mut self, token: Token, key: &[u8]) {
+    pub(crate) fn remove_record(&mut self, token: Token, key: &[u8]) {
         if let Some(slot) = self.table.find(token, key) {
             self.table.remove(slot);
         }
@@ -293,13 +290,8 @@ impl MemoryStorage {
         self.table.find_token(token).map(|slot| self.table.item(slot).key())
     }
 
-    /// Drops all records.
     pub(crate) fn remove_all(&mut self) {
-        let teardown = self.table.clear(Version::MAX);
-        if !teardown.is_empty() {
-            self.teardowns.push_back(teardown);
-        }
-        self.sweep = Sweep::default();
+        self.clear_table(Version::MAX);
     }
 
     /// Frees cleared tables, then evicts records until at most `bytes` are in use, but no more than
@@ -517,15 +509,11 @@ impl Replicable for MemoryStorage {
         wants: &mut dyn FnMut(Token, Version) -> bool,
         visit: &mut dyn FnMut(&Mutation<'_>),
     ) -> Step<Option<Token>> {
-        Step::Done(self.scan_items(
-            Stretch { first: from, last: Token::MAX },
-            budget,
-            &mut |token, item| {
-                if wants(token, item.version()) {
-                    visit(&item.mutation());
-                }
-            },
-        ))
+        Step::Done(self.scan_items(from, Token::MAX, budget, &mut |token, item| {
+            if wants(token, item.version()) {
+                visit(&item.mutation());
+            }
+        }))
     }
 
     fn walk_versions(
@@ -534,7 +522,7 @@ impl Replicable for MemoryStorage {
         budget: usize,
         visit: &mut dyn FnMut(Token, Version),
     ) -> Option<Token> {
-        self.scan_items(span, budget, &mut |token, item| {
+        self.scan_items(span.first, span.last, budget, &mut |token, item| {
             if token <= span.last {
                 visit(token, item.version());
             }
@@ -543,30 +531,26 @@ impl Replicable for MemoryStorage {
 
     fn forget(&mut self, first: Token, last: Token, budget: usize) -> Option<Token> {
         let mut keys: Vec<(Token, Vec<u8>)> = Vec::new();
-        let next = self.scan_items(Stretch { first, last }, budget, &mut |token, item| {
+        let next = self.scan_items(first, last, budget, &mut |token, item| {
             if token <= last {
                 keys.push((token, item.key().to_vec()));
             }
         });
         for (token, key) in keys {
-            Self::forget(self, token, &key);
+            self.remove_record(token, &key);
         }
         next.filter(|next| *next <= last)
     }
 
     fn forget_dead(&mut self, from: Token, through: Version, budget: usize) -> Option<Token> {
         let mut keys: Vec<(Token, Vec<u8>)> = Vec::new();
-        let next = self.scan_items(
-            Stretch { first: from, last: Token::MAX },
-            budget,
-            &mut |token, item| {
-                if item.is_tombstone() && item.version() <= through {
-                    keys.push((token, item.key().to_vec()));
-                }
-            },
-        );
+        let next = self.scan_items(from, Token::MAX, budget, &mut |token, item| {
+            if item.is_tombstone() && item.version() <= through {
+                keys.push((token, item.key().to_vec()));
+            }
+        });
         for (token, key) in keys {
-            Self::forget(self, token, &key);
+            self.remove_record(token, &key);
         }
         next
     }
@@ -591,15 +575,11 @@ impl Keyspace for MemoryStorage {
         now: WallTime,
         visit: &mut dyn FnMut(Entry<'_>),
     ) -> Step<Option<Token>> {
-        Step::Done(self.scan_items(
-            Stretch { first: from, last: Token::MAX },
-            budget,
-            &mut |token, item| {
-                if is_live(item, now) {
-                    visit(entry(token, item));
-                }
-            },
-        ))
+        Step::Done(self.scan_items(from, Token::MAX, budget, &mut |token, item| {
+            if is_live(item, now) {
+                visit(entry(token, item));
+            }
+        }))
     }
 
     fn collect_expired(&mut self, budget: usize, now: WallTime) -> usize {
@@ -637,11 +617,7 @@ impl Keyspace for MemoryStorage {
             return Ok(());
         }
         self.floor = self.floor.max(version);
-        let teardown = self.table.clear(version);
-        if !teardown.is_empty() {
-            self.teardowns.push_back(teardown);
-        }
-        self.sweep = Sweep::default();
+        self.clear_table(version);
         Ok(())
     }
 

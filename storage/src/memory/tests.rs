@@ -35,35 +35,16 @@ fn mostly_tagged(key: &[u8]) -> Token {
     Token(if token.is_multiple_of(8) { token } else { 0x2a51 << 50 | token >> 14 })
 }
 
+/// `count` consecutive keys start at `first`. `age` backdates the version by that many writes.
 #[derive(Clone, Debug)]
 enum Step {
-    /// Writes `count` consecutive keys, starting at `first`.
-    Set {
-        first: u16,
-        count: u16,
-        value_len: u16,
-        lifetime_ms: Option<u64>,
-        age: u64,
-    },
-    Delete {
-        first: u16,
-        count: u16,
-        age: u64,
-    },
-    Get {
-        first: u16,
-        count: u16,
-    },
-    Advance {
-        ms: u64,
-    },
+    Set { first: u16, count: u16, value_len: u16, lifetime_ms: Option<u64>, age: u64 },
+    Delete { first: u16, count: u16, age: u64 },
+    Get { first: u16, count: u16 },
+    Advance { ms: u64 },
     Collect,
-    Clear {
-        age: u64,
-    },
-    Scan {
-        budget: usize,
-    },
+    Clear { age: u64 },
+    Scan { budget: usize },
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -276,13 +257,21 @@ proptest! {
     }
 }
 
-fn set(number: u64, value_len: usize, at: u64) -> (Vec<u8>, Vec<u8>, Version) {
-    (format!("key:{number}").into_bytes(), vec![1; value_len], version(at))
+fn named_key(number: u64) -> (Token, Vec<u8>) {
+    let key = format!("key:{number}").into_bytes();
+    (contract::token_of(&key), key)
 }
 
-fn write(store: &mut MemoryStorage, (key, value, version): &(Vec<u8>, Vec<u8>, Version)) -> bool {
-    let mutation = Mutation::new(key, Some(value), *version);
-    store.apply(contract::token_of(key), &mutation, START).is_ok()
+/// Returns false if the store rejects the write.
+fn write(store: &mut MemoryStorage, number: u64, value_len: usize, timestamp: u64) -> bool {
+    let (token, key) = named_key(number);
+    let value = vec![1; value_len];
+    store.apply(token, &Mutation::new(&key, Some(&value), version(timestamp)), START).is_ok()
+}
+
+fn is_hit(store: &mut MemoryStorage, number: u64) -> bool {
+    let (token, key) = named_key(number);
+    store.get(token, &key, START) != Lookup::Absent
 }
 
 fn bounded(bound: u64, eviction: Eviction) -> MemoryStorage {
@@ -297,7 +286,7 @@ fn memory_limit_holds_with_either_policy() {
         let mut store = bounded(BOUND, eviction);
         let mut rng = Rng::with_seed(7);
         for at in 1..60_000 {
-            write(&mut store, &set(rng.u64(..20_000), rng.usize(..400), at));
+            write(&mut store, rng.u64(..20_000), rng.usize(..400), at);
             assert!(store.stats().memory_bytes <= BOUND);
         }
         assert!(store.stats().memory_bytes > BOUND * 9 / 10);
@@ -314,15 +303,10 @@ fn hot_keys_survive_a_flood_of_others() {
     for at in 1..100_000 {
         // A quarter of the accesses go to the hot keys, and the rest to keys that are used once.
         let number = if rng.u8(..4) == 0 { rng.u64(..HOT_COUNT) } else { HOT_COUNT + at };
-        let record = set(number, 100, at);
-        if store.get(contract::token_of(&record.0), &record.0, START) == Lookup::Absent {
-            assert!(write(&mut store, &record));
-        }
+        assert!(is_hit(&mut store, number) || write(&mut store, number, 100, at));
     }
-    let kept = (0..HOT_COUNT).map(|number| set(number, 0, 0).0);
-    let kept = kept
-        .filter(|key| store.peek(contract::token_of(key), key, START) != Lookup::Absent)
-        .count();
+    let kept = (0..HOT_COUNT).map(named_key);
+    let kept = kept.filter(|(token, key)| store.peek(*token, key, START) != Lookup::Absent).count();
     assert!(kept >= 490, "{kept} of {HOT_COUNT} hot keys kept");
     assert!(store.frequency(contract::token_of(b"key:1")) >= Some(3));
 }
@@ -338,9 +322,8 @@ fn skewed_load_beats_the_capacity_share() {
         }
         // Zipf with exponent 1 over 50,000 keys, by inversion.
         let number = (50_000_f64.powf(rng.f64())) as u64;
-        let record = set(number, 100, at);
-        if store.get(contract::token_of(&record.0), &record.0, START) == Lookup::Absent {
-            write(&mut store, &record);
+        if !is_hit(&mut store, number) {
+            write(&mut store, number, 100, at);
         }
     }
     let stats = store.stats();
@@ -352,7 +335,7 @@ fn skewed_load_beats_the_capacity_share() {
 #[test]
 fn idle_time_is_reported_in_seconds() {
     let mut store = MemoryStorage::new(&options(Tombstones::Drop));
-    write(&mut store, &set(1, 5, 1));
+    write(&mut store, 1, 5, 1);
     let key = b"key:1";
     let idle = |store: &MemoryStorage, seconds| {
         store.idle_time(contract::token_of(key), key, START + Duration::from_secs(seconds))
@@ -367,13 +350,13 @@ fn idle_time_is_reported_in_seconds() {
 fn cleared_store_is_freed_in_bounded_steps() {
     let mut store = MemoryStorage::new(&options(Tombstones::Drop));
     for number in 0..100_000 {
-        write(&mut store, &set(number, 50, 1));
+        write(&mut store, number, 50, 1);
     }
     let full = store.stats().memory_bytes;
     store.clear(Version { timestamp: Timestamp(1), node: NodeId(u16::MAX) }).unwrap();
     assert_eq!(store.stats().key_count, 0);
     let mut left = store.stats().memory_bytes;
-    assert!(left > full * 9 / 10, "what is not freed yet is counted");
+    assert!(left > full * 9 / 10, "memory counts until it is freed");
     let mut calls = 0;
     while !store.teardowns.is_empty() {
         store.collect_expired(200, START);
@@ -390,7 +373,7 @@ fn idle_core_frees_a_cleared_store_incrementally() {
     let mut store = MemoryStorage::new(&options(Tombstones::Drop));
     let empty = store.stats().memory_bytes;
     for number in 0..100_000 {
-        write(&mut store, &set(number, 50, 1));
+        write(&mut store, number, 50, 1);
     }
     assert_eq!(store.turn_due_at(), None);
     store.clear(Version { timestamp: Timestamp(1), node: NodeId(u16::MAX) }).unwrap();
@@ -408,14 +391,13 @@ fn idle_core_frees_a_cleared_store_incrementally() {
 fn scan_is_clamped_to_the_range() {
     let range = ShardRange::new(1, 3);
     let mut store = MemoryStorage::new(&Options { range, ..options(Tombstones::Drop) });
-    let records = (0..100).map(|number| set(number, 5, 1));
-    let records: Vec<_> = records.filter(|it| range.contains(contract::token_of(&it.0))).collect();
-    records.iter().for_each(|record| assert!(write(&mut store, record)));
+    let records: Vec<_> = (0..100).filter(|number| range.contains(named_key(*number).0)).collect();
+    records.iter().for_each(|number| assert!(write(&mut store, *number, 5, 1)));
     let mut count = 0;
     let scan_all = store.walk(Token::MIN, usize::MAX, START, &mut |_| count += 1);
     assert_eq!(scan_all, crate::Step::Done(None));
     assert_eq!(count, records.len());
-    let past_end = store.walk(Token::MAX, usize::MAX, START, &mut |_| panic!("behind"));
+    let past_end = store.walk(Token::MAX, usize::MAX, START, &mut |_| panic!("out of range"));
     assert_eq!(past_end, crate::Step::Done(None));
 }
 
@@ -424,11 +406,11 @@ fn same_seed_draws_the_same_keys() {
     let draw = |seed| {
         let mut store = MemoryStorage::new(&Options { seed, ..options(Tombstones::Drop) });
         for number in 0..1_000 {
-            write(&mut store, &set(number, 5, 1));
+            write(&mut store, number, 5, 1);
         }
         let mut token = || match store.random(START) {
             crate::Step::Done(entry) => entry.unwrap().token,
-            crate::Step::Loading(_) => unreachable!("all is in memory"),
+            crate::Step::Loading(_) => unreachable!("a memory store never loads"),
         };
         (0..20).map(|_| token()).collect::<Vec<_>>()
     };

@@ -31,16 +31,9 @@ const TOKEN: Token = Token(7);
 
 fn publish(index: &mut ReadIndex, number: u64) {
     let version = Version { timestamp: Timestamp(number), node: NodeId(0) };
-    index.publish(
-        TOKEN,
-        b"",
-        Some(Record {
-            value: &number.to_le_bytes(),
-            version,
-            expires_at: None,
-            value_type: ValueType::String,
-        }),
-    );
+    let value = &number.to_le_bytes();
+    let record = Record { value, version, expires_at: None, value_type: ValueType::String };
+    index.publish(TOKEN, b"", Some(record));
 }
 
 fn read(reader: &IndexReader) -> Option<u64> {

@@ -1,9 +1,10 @@
 //! The shared memory of a read index, and the protocol for writing and reading it.
 //!
 //! ```text
-//!   bucket   8 slots, one cache line;  slot: 63..48 tag of the token, never 0   47..0 position of an entry
-//!   entry    63..48 node  47..24 length of the value, all ones for none  23..0 length of the key
-//!            timestamp | expiry in ms, all ones for none | key | value     each padded to whole words
+//!   bucket   8 slots, one cache line
+//!   slot     63..48 tag of the token, never 0   47..0 position of an entry
+//!   entry    63..48 node   47..24 value length, all ones for none   23..0 key length
+//!            timestamp | expiry in ms, all ones for none | key | value, each padded to whole words
 //! ```
 //!
 //! A position is the lap number times `span`, plus a word index. An entry never wraps around.
@@ -115,19 +116,17 @@ pub struct ReadIndex {
     oldest: u64,
     /// True if new entries overwrite live ones.
     is_full: bool,
-    // The bucket whose dead slots were most recently turned into ghosts.
+    /// The bucket whose dead slots were most recently turned into ghosts.
     swept_bucket: usize,
     /// The way at which the search for a victim starts, like a clock hand.
     hand: usize,
-    // Number of samples that had been reported when the core last collected them.
+    /// Number of samples that had been reported when the core last collected them.
     collected_count: u64,
 }
 
 impl ReadIndex {
-    pub(super) fn new(
-        Shape { word_count, bucket_count, sample_count }: Shape,
-        position: u64,
-    ) -> Self {
+    pub(super) fn new(geometry: Shape, position: u64) -> Self {
+        let Shape { word_count, bucket_count, sample_count } = geometry;
         assert!(bucket_count <= 1 << 28, "the sweep must complete before positions wrap around");
         let shared = Shared {
             words: zeros(word_count),
@@ -361,7 +360,7 @@ impl Hit<'_> {
         self.shared.is_intact(self.slot).then_some(value)
     }
 
-    /// Copies the value into `into`, which must be large enough. Returns false if the entry was
+    /// Copies the value into `buffer`, which must be large enough. Returns false if the entry was
     /// overwritten concurrently.
     #[inline]
     #[must_use]

@@ -18,8 +18,8 @@ pub(super) struct Words {
 /// Maps `count` zeroed words. Aborts the process if the kernel refuses the mapping.
 pub(super) fn zeros(count: usize) -> Words {
     let layout = Layout::array::<AtomicU64>(count).expect("an index fits the address space");
-    let (access, flags) =
-        (ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE | MapFlags::NORESERVE);
+    let access = ProtFlags::READ | ProtFlags::WRITE;
+    let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
     // SAFETY: a new mapping at an address chosen by the kernel does not affect existing memory.
     let mapped = unsafe { mmap_anonymous(null_mut(), layout.size(), access, flags) };
     let mapped = mapped.unwrap_or_else(|_| handle_alloc_error(layout));
@@ -44,10 +44,8 @@ impl Deref for Words {
 
 impl Drop for Words {
     fn drop(&mut self) {
-        // SAFETY: this is exactly the mapping that this value owns, and nothing borrows it any
-        // more.
-        let _ = unsafe {
-            munmap(with_exposed_provenance_mut(self.address), self.count * size_of::<AtomicU64>())
-        };
+        let bytes = self.count * size_of::<AtomicU64>();
+        // SAFETY: this is exactly the mapping that `self` owns, and it is no longer borrowed.
+        let _ = unsafe { munmap(with_exposed_provenance_mut(self.address), bytes) };
     }
 }

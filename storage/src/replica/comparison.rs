@@ -96,7 +96,7 @@ fn deleted(
     }
 }
 
-/// Returns the records that the peer is missing.
+/// Encodes the records that the peer is missing, and where to resume if they do not all fit.
 fn records(
     store: &mut dyn Storage,
     query: &ComparisonRequest,
@@ -111,8 +111,10 @@ fn records(
             && version.timestamp > *newer_than
             && peer_versions.binary_search(&(token, version)).is_err()
     };
-    let (mut writer, mut examined) = (ComparisonReplyWriter::records(deleted), 0);
-    let (mut from, empty_len) = (stretch.first, writer.len());
+    let mut writer = ComparisonReplyWriter::records(deleted);
+    let empty_len = writer.len();
+    let mut from = stretch.first;
+    let mut examined = 0;
     loop {
         let mut push = |record: &Mutation<'_>| writer.push(record);
         let next = match store.walk_accepted(from, STEP_COUNT, &mut is_missing, &mut push) {

@@ -2,7 +2,7 @@
 //! the replies until the write-ahead log (WAL) is durable.
 //!
 //! ```text
-//!            request                                settle
+//!            request                           release_durable
 //!   message ---------> replica on store -> held ----------> reply
 //!               |          ^                ^ until the WAL is durable up to the reply's position
 //!               v  on_ready|
@@ -80,16 +80,16 @@ pub struct Replicated<S> {
     store_durability: Durability,
     /// WAL position of the most recent promise watermark.
     promise_at: LogPosition,
-    // The waiting messages of each token.
+    /// The waiting messages of each token.
     queues: BTreeMap<Token, Queue<S>>,
-    // The token whose queue waits for each ticket.
+    /// The token whose queue waits for each ticket.
     tickets: BTreeMap<Ticket, Token>,
     waiting_count: usize,
     waiting_bytes: usize,
     /// Held replies, ordered by the WAL position that they wait for and then by arrival.
     held: BTreeMap<(LogPosition, u64), Response<S>>,
-    /// Total number of replies that have ever been held.
-    held_count: u64,
+    /// Arrival number of the latest held reply.
+    held_sequence: u64,
     replies: VecDeque<Response<S>>,
     followers: Followers,
     refused_bytes: Option<u64>,
@@ -110,7 +110,7 @@ impl<S> Replicated<S> {
             waiting_count: 0,
             waiting_bytes: 0,
             held: BTreeMap::new(),
-            held_count: 0,
+            held_sequence: 0,
             replies: VecDeque::new(),
             followers: Followers::default(),
             refused_bytes: None,
@@ -311,10 +311,6 @@ impl<S> Replicated<S> {
     }
 
     /// Removes all records up to `version`, and notifies the store's followers.
-    ///
-    /// # Errors
-    ///
-    /// The same as [`Keyspace::clear`](crate::Keyspace::clear).
     pub fn clear(&mut self, version: Version) -> Result<(), Error> {
         self.store.clear(version)?;
         assert!(self.store.floor() >= version, "the floor covers the flush");
@@ -327,10 +323,6 @@ impl<S> Replicated<S> {
 
     /// Applies a mutation that does not come from a coordinator, like
     /// [`Records::apply`](crate::Records::apply), and notifies the followers.
-    ///
-    /// # Errors
-    ///
-    /// The same as [`Records::apply`](crate::Records::apply).
     #[inline]
     pub fn apply(
         &mut self,
@@ -443,10 +435,7 @@ impl<S> Replicated<S> {
         response: quorum::Response,
         durable_at: Option<LogPosition>,
     ) {
-        assert!(
-            durable_at.is_none_or(|durable_at| durable_at <= self.store.appended()),
-            "a held position was appended"
-        );
+        assert!(durable_at.is_none_or(|it| it <= self.store.appended()), "position past the WAL");
         if durable_at.is_some() && self.store_durability != Durability::Commit {
             // Otherwise the store might defer the write.
             self.store.request_commit();
@@ -456,8 +445,8 @@ impl<S> Replicated<S> {
         match durable_at {
             None => self.replies.push_back(response),
             Some(position) => {
-                self.held_count += 1;
-                self.held.insert((position, self.held_count), response);
+                self.held_sequence += 1;
+                self.held.insert((position, self.held_sequence), response);
             }
         }
     }
@@ -465,6 +454,7 @@ impl<S> Replicated<S> {
     /// Rejects a message whose record cannot be read.
     fn reject(&mut self, token: Token, message: Message<S>) {
         let PeerRequest { request, epoch, .. } = message.ask;
+        // Request id 0 means that the sender expects no reply.
         if request == 0 {
             return;
         }
@@ -483,7 +473,6 @@ impl<S> Replicated<S> {
         assert!(previous.is_none(), "a ticket is issued only once");
     }
 
-    /// Removes the first message from a queue.
     fn next(&mut self, queue: &mut Queue<S>) -> Option<Message<S>> {
         let message = queue.messages.pop_front()?;
         self.waiting_count -= 1;
@@ -496,10 +485,10 @@ impl<S> Replicated<S> {
     }
 
     fn assert_invariants(&self) {
-        assert_eq!(self.queues.len(), self.tickets.len(), "the first of each queue has a ticket");
+        assert_eq!(self.queues.len(), self.tickets.len(), "each queue waits for one ticket");
         assert!(self.waiting_count >= self.queues.len());
         assert_eq!(self.waiting_count == 0, self.waiting_bytes == 0);
-        assert!(self.held.len() as u64 <= self.held_count);
+        assert!(self.held.len() as u64 <= self.held_sequence);
     }
 }
 
@@ -508,7 +497,6 @@ impl<S> Message<S> {
         Self { source, ask, mutation: mutation::encode(mutation) }
     }
 
-    /// Returns the memory used by the message, in bytes.
     fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.mutation.len()
     }

@@ -90,14 +90,12 @@ struct Shared {
 }
 
 impl Shared {
-    #[expect(clippy::cast_possible_truncation, reason = "only the low bits select the slot")]
     fn start(&self, sequence: u64) -> &AtomicU64 {
         &self.starts[sequence as usize & (self.starts.len() - 1)]
     }
 
     /// Returns `count` words starting at a position, as two slices: up to the end of the ring, and
     /// the wrapped remainder.
-    #[expect(clippy::cast_possible_truncation, reason = "only the low bits select the word")]
     fn extent(&self, position: u64, count: usize) -> [&[AtomicU64]; 2] {
         assert!(count <= self.words.len());
         let (before, from) = self.words.split_at(position as usize & (self.words.len() - 1));
@@ -142,10 +140,7 @@ impl SyncLog {
     /// Never fails. An entry larger than a quarter of the log is not retained, and readers receive
     /// an overrun for it.
     pub fn push(&mut self, entry: &[u8]) -> Sequence {
-        assert!(
-            !entry.is_empty(),
-            "an entry must not be empty: zero length marks an oversized entry"
-        );
+        assert!(!entry.is_empty(), "zero length is reserved for oversized entries");
         let sequence = self.next;
         let is_retained = entry.len().div_ceil(WORD_BYTES) <= self.shared.entry_words_max();
         let entry = if is_retained { entry } else { &[] };
@@ -262,12 +257,10 @@ const fn pack(position: u64, unused: usize) -> u64 {
     position << UNUSED_BITS | unused as u64
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "three bits are left")]
 const fn unpack(start: u64) -> (u64, usize) {
     (start >> UNUSED_BITS, (start & (WORD_BYTES as u64 - 1)) as usize)
 }
 
-/// Appends the bytes of `words` to a buffer.
 fn copy(words: &[AtomicU64], into: &mut AlignedVec) {
     let mut chunk = [0; CHUNK_WORDS * WORD_BYTES];
     for words in words.chunks(CHUNK_WORDS) {

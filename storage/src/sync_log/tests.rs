@@ -1,5 +1,5 @@
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use fastrand::Rng;
 use gridkv_cluster::mutation::{access, encode};
@@ -42,7 +42,6 @@ fn mutation_is_read_in_place() {
     assert_eq!((log.next(), reader.next()), (Sequence(10_001), Sequence(10_001)));
 }
 
-/// An oversized entry consumes a sequence number and is reported as missed.
 #[test]
 fn oversized_entry_is_numbered_and_reported_missed() {
     let (mut log, reader) = sync_log(64 << 10);
@@ -56,7 +55,7 @@ fn oversized_entry_is_numbered_and_reported_missed() {
     let (sequence, next) = (Sequence(3), Sequence(4));
     assert_eq!(reader.read(sequence, &mut bytes), Read::Entry { sequence, next });
     assert_eq!(&bytes[..], vec![2; 16 << 10]);
-    assert_eq!(log.oldest(), Sequence(1), "what is not kept overwrites nothing");
+    assert_eq!(log.oldest(), Sequence(1), "an oversized entry overwrites nothing");
 }
 
 /// Reading before the first entry yields an overrun, and reading past the last yields the end.
@@ -131,7 +130,7 @@ fn follow(reader: &SyncReader, is_done: &AtomicBool, seed: u64) -> (u64, u64) {
                 from = next;
             }
             Read::Overrun { oldest } => {
-                assert!(oldest > from, "an overrun leads forward");
+                assert!(oldest > from, "an overrun advances the reader");
                 missed += oldest.0 - from.0;
                 from = oldest;
             }
@@ -148,28 +147,20 @@ fn follow(reader: &SyncReader, is_done: &AtomicBool, seed: u64) -> (u64, u64) {
     (read, missed)
 }
 
-/// Entries read concurrently with a writer are intact and in order.
 #[test]
 fn concurrent_reads_are_intact_and_ordered() {
     const ENTRY_COUNT: u64 = 400_000;
     let (mut log, reader) = sync_log(64 << 10);
     let is_done = AtomicBool::new(false);
-    let (read, missed) = (AtomicU64::new(0), AtomicU64::new(0));
     let mut rng = Rng::with_seed(3);
     // Overfill the ring, so that a reader starting at the first entry has already been overtaken.
     for _ in 0..10_000 {
         let sequence = log.next().0;
         log.push(&entry(sequence, rng.u64(1..40)));
     }
-    std::thread::scope(|scope| {
-        for seed in 1..=2 {
-            let (reader, is_done, read, missed) = (reader.clone(), &is_done, &read, &missed);
-            scope.spawn(move || {
-                let counts = follow(&reader, is_done, seed);
-                read.fetch_add(counts.0, Ordering::Relaxed);
-                missed.fetch_add(counts.1, Ordering::Relaxed);
-            });
-        }
+    let counts = std::thread::scope(|scope| {
+        let (reader, is_done) = (&reader, &is_done);
+        let followers = [1, 2].map(|seed| scope.spawn(move || follow(reader, is_done, seed)));
         for _ in 0..ENTRY_COUNT {
             let sequence = log.next().0;
             let words = if rng.u8(..50) == 0 { 900 } else { rng.u64(1..40) };
@@ -179,9 +170,10 @@ fn concurrent_reads_are_intact_and_ordered() {
             }
         }
         is_done.store(true, Ordering::Release);
+        followers.map(|thread| thread.join().unwrap())
     });
     // Under any thread schedule, the readers get at least the entries that remain when the writer
     // finishes.
-    assert!(read.into_inner() > 0);
-    assert!(missed.into_inner() > 0, "a reader was overtaken");
+    assert!(counts.iter().any(|(read, _)| *read > 0));
+    assert!(counts.iter().any(|(_, missed)| *missed > 0), "a reader was overtaken");
 }

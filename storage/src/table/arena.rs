@@ -66,8 +66,8 @@ fn words(units: Range<usize>) -> impl DoubleEndedIterator<Item = (usize, u64)> {
     })
 }
 
-// Maps a chunk of `unit_count` units. Aborts the process if the kernel refuses the mapping.
 impl Chunk {
+    /// Aborts the process if the kernel refuses the mapping.
     fn map(unit_count: usize) -> Self {
         let bytes = unit_count * UNIT_BYTES;
         let (protection, flags) = (ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE);
@@ -105,6 +105,7 @@ impl Chunk {
     /// units to form them, so neither a chunk with gaps nor the small first chunk uses them.
     fn adjust_huge_pages(&mut self) {
         let gap_count = self.unit_count - self.resident_count;
+        // The two thresholds add hysteresis, so that the advice does not flap.
         let gap_count_max = self.unit_count / if self.has_huge_pages { 32 } else { 64 };
         let should_enable = self.unit_count >= CHUNK_UNITS
             && (self.resident_count == 0 || gap_count <= gap_count_max);
@@ -233,7 +234,8 @@ impl Arena {
         let minimum = if self.chunks.is_empty() { HUGE_PAGE_UNITS } else { CHUNK_UNITS };
         let unit_count =
             if count <= minimum { minimum } else { count.next_power_of_two().max(CHUNK_UNITS) };
-        let (chunk, at) = (Chunk::map(unit_count), Position { chunk: self.chunks.len(), unit: 0 });
+        let chunk = Chunk::map(unit_count);
+        let at = Position { chunk: self.chunks.len(), unit: 0 };
         self.by_address.insert(chunk.address, at.chunk);
         self.chunks.push(chunk);
         self.add_free(at, unit_count);
@@ -242,7 +244,8 @@ impl Arena {
 
     fn add_free(&mut self, at: Position, len: usize) {
         let is_warm = self.chunks[at.chunk].last_resident(at.unit..at.unit + len).is_some();
-        if is_warm { &mut self.warm } else { &mut self.cold }.insert((len, at));
+        let by_len = if is_warm { &mut self.warm } else { &mut self.cold };
+        by_len.insert((len, at));
         self.free.insert(at, len);
     }
 

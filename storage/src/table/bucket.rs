@@ -16,7 +16,6 @@
 use super::heap::{Heap, HeapSlot};
 use crate::cpu::{equal_bytes, prefetch_line};
 
-/// Number of slots per bucket.
 pub(super) const SLOT_COUNT: usize = 9;
 
 const BYTES: usize = 64;
@@ -33,7 +32,6 @@ pub(super) struct Tag(u8);
 impl Tag {
     /// Returns the tag of a token: its low byte, which is least correlated with its position.
     #[inline]
-    #[expect(clippy::cast_possible_truncation, reason = "keeps the low byte intentionally")]
     pub(super) const fn of(token: u64) -> Self {
         let low = token as u8;
         Self(if low == 0 { 1 } else { low })
@@ -63,12 +61,10 @@ impl Iterator for Slots {
 pub(super) struct Bucket([u8; BYTES]);
 
 impl Bucket {
-    /// Creates an empty bucket.
     pub(super) const fn new() -> Self {
         Self([0; BYTES])
     }
 
-    /// Returns the slots whose tag is `byte`.
     #[inline]
     fn slots_with_tag(&self, byte: u8) -> Slots {
         let prefix = self.0.first_chunk().expect("a bucket has at least 16 bytes");
@@ -81,13 +77,11 @@ impl Bucket {
         self.slots_with_tag(tag.0)
     }
 
-    /// Returns the slots that hold an item.
     #[inline]
     pub(super) fn occupied(&self) -> Slots {
         Slots(self.slots_with_tag(0).0 ^ ALL_SLOTS)
     }
 
-    /// Returns true if a slot holds an item.
     #[inline]
     pub(super) const fn is_occupied(&self, index: usize) -> bool {
         assert!(index < SLOT_COUNT);
@@ -141,7 +135,6 @@ impl Bucket {
         self.0[OVERFLOW_COUNT_AT]
     }
 
-    /// Increments the overflow count.
     pub(super) const fn increment_overflow(&mut self) {
         self.0[OVERFLOW_COUNT_AT] = self.overflow_count().saturating_add(1);
     }
@@ -154,13 +147,11 @@ impl Bucket {
         }
     }
 
-    /// Prefetches the bucket into the CPU cache.
     #[inline]
     pub(super) fn prefetch(&self) {
         prefetch_line(std::ptr::from_ref(self).addr());
     }
 
-    /// Prefetches the items of all occupied slots.
     pub(super) fn prefetch_items(&self, heap: &Heap) {
         for slot in self.occupied() {
             heap.prefetch(self.slot(slot));
@@ -181,7 +172,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn tags_match_their_slots(tags in proptest::collection::vec(any::<u8>(), SLOT_COUNT), overflow_count in 0..255) {
+        fn tags_match_their_slots(tags in any::<[u8; SLOT_COUNT]>(), overflow_count in 0..255) {
             let mut bucket = Bucket::new();
             for (index, tag) in tags.iter().enumerate() {
                 if *tag != 0 {

@@ -8,7 +8,7 @@ use super::heap::allocation_bytes;
 /// The elements of a consumed list.
 pub(crate) type Elements<T> = std::iter::Flatten<std::vec::IntoIter<Vec<T>>>;
 
-/// Elements numbered from 0, in chunks of `LEN`.
+/// An append-only vector, allocated in chunks of `LEN` elements.
 pub(crate) struct Chunks<T, const LEN: usize> {
     chunks: Vec<Vec<T>>,
     len: usize,
@@ -20,17 +20,16 @@ impl<T, const LEN: usize> Chunks<T, LEN> {
         Self { chunks: Vec::new(), len: 0 }
     }
 
-    /// Returns the number of elements.
     pub(crate) const fn len(&self) -> u32 {
         self.len as u32
     }
 
-    /// Appends an element and returns its number.
+    /// Appends an element and returns its index.
     pub(crate) fn push(&mut self, element: T) -> u32 {
         if self.len.is_multiple_of(LEN) {
             self.chunks.push(Vec::with_capacity(LEN));
         }
-        let number = u32::try_from(self.len).expect("numbers have 32 bits");
+        let number = u32::try_from(self.len).expect("an index fits in a u32");
         self.chunks.last_mut().expect("a chunk was added").push(element);
         self.len += 1;
         number
@@ -48,7 +47,6 @@ impl<T, const LEN: usize> Chunks<T, LEN> {
         &mut self.chunks[number / LEN][number % LEN]
     }
 
-    /// Iterates over the elements in order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.chunks.iter().flatten()
     }
@@ -70,6 +68,7 @@ impl<T, const LEN: usize> Chunks<T, LEN> {
         if chunk_count == 0 {
             return 0;
         }
+        // The list of chunks at most doubles, and `Vec` starts at a capacity of 4.
         let list = list_bytes::<Vec<T>>((self.chunks.capacity() + 4) * 2);
         list + chunk_count as u64 * list_bytes::<T>(LEN)
     }

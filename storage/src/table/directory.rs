@@ -54,12 +54,10 @@ impl Directory {
         self.segments.at_mut(index)
     }
 
-    /// Returns the number of segments. They are numbered from 0.
     pub(super) const fn segment_count(&self) -> u32 {
         self.segments.len()
     }
 
-    /// Consumes the directory, returning its trie and its segments in order.
     pub(super) fn into_parts(self) -> (Trie, Elements<Segment>) {
         (self.trie, self.segments.into_elements())
     }

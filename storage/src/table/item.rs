@@ -2,12 +2,12 @@
 //!
 //! ```text
 //!  short header, 12 bytes
-//!    word  63..6  timestamp                5..3 type   2  has_expiry   1  0   0  1
-//!    lens  31..16 node   15..9 key_len   8..0 value_len; all ones = tombstone
+//!    word     63..6  timestamp                5..3 type   2  has_expiry   1  0   0  1
+//!    lengths  31..16 node   15..9 key_len   8..0 value_len; all ones = tombstone
 //!
 //!  long header, 20 bytes
-//!    word  38..23 node   22..6 key_len     5..3 type   2  has_expiry   1  1   0  1
-//!    lens  31..0  value_len; all ones = tombstone
+//!    word     38..23 node   22..6 key_len     5..3 type   2  has_expiry   1  1   0  1
+//!    lengths  31..0  value_len; all ones = tombstone
 //!    timestamp, 8 bytes
 //!
 //!  expires_at in ms, 6 bytes
@@ -27,9 +27,10 @@ use std::marker::PhantomData;
 use std::ptr::{copy_nonoverlapping, with_exposed_provenance, with_exposed_provenance_mut};
 use std::slice;
 
-use crate::backend::Patch;
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{Mutation, NodeId, Timestamp, ValueType, Version, WallTime, receipts};
+
+use crate::backend::Patch;
 
 /// Maximum key length of an item, in bytes.
 pub(crate) const KEY_LEN_MAX: usize = 1 << 16;
@@ -169,14 +170,6 @@ const fn value_at(key_end: usize, is_long: bool) -> usize {
     if is_long { key_end.next_multiple_of(VALUE_ALIGNMENT) } else { key_end }
 }
 
-const fn is_short(mutation: &Mutation<'_>) -> bool {
-    let value_len = match mutation.value {
-        Some(value) => value.len(),
-        None => 0,
-    };
-    fits_short(mutation.key.len(), value_len, mutation.version)
-}
-
 const fn fits_short(key_len: usize, value_len: usize, version: Version) -> bool {
     key_len < 1 << SHORT_KEY_BITS
         && value_len < SHORT_TOMBSTONE as usize
@@ -186,13 +179,14 @@ const fn fits_short(key_len: usize, value_len: usize, version: Version) -> bool 
 /// Returns the size of the item of `mutation`, in bytes.
 #[must_use]
 pub(super) const fn used_bytes(mutation: &Mutation<'_>) -> usize {
-    let header = if is_short(mutation) { SHORT_BYTES } else { LONG_BYTES };
     let expiry = if mutation.expires_at.is_some() { EXPIRY_BYTES } else { 0 };
     let value_len = match mutation.value {
         Some(value) => value.len(),
         None => 0,
     };
-    value_at(header + expiry + mutation.key.len(), header == LONG_BYTES) + value_len
+    let is_long = !fits_short(mutation.key.len(), value_len, mutation.version);
+    let header = if is_long { LONG_BYTES } else { SHORT_BYTES };
+    value_at(header + expiry + mutation.key.len(), is_long) + value_len
 }
 
 /// Writes the item of `mutation`.
@@ -239,8 +233,8 @@ pub(super) unsafe fn patch_item(
     if new.is_long() != old.is_long() || !fits(new.value_at() + patch.value_len) {
         return false;
     }
-    let (base, len) =
-        (with_exposed_provenance_mut::<u8>(address), old.value_len().max(patch.value_len));
+    let base = with_exposed_provenance_mut::<u8>(address);
+    let len = old.value_len().max(patch.value_len);
     // SAFETY: the value starts at the same offset, and both the old and the new value lie within
     // the cell. The bytes after the old value are initialized before they are borrowed.
     unsafe {
@@ -282,7 +276,7 @@ impl<'a> Item<'a> {
 
     #[inline]
     fn bytes(self, at: usize, len: usize) -> &'a [u8] {
-        // SAFETY: the item lives and is unchanged for `'a`. `at` and `len` come from its header, so
+        // SAFETY: the item lives and is unchanged for `'a`. The range comes from its header, so
         // the bytes are within the item and initialized.
         unsafe { slice::from_raw_parts(with_exposed_provenance::<u8>(self.address).add(at), len) }
     }
@@ -297,10 +291,7 @@ impl<'a> Item<'a> {
     #[inline]
     pub(crate) fn value(self) -> Option<&'a [u8]> {
         let header = self.header();
-        if header.is_tombstone() {
-            return None;
-        }
-        Some(self.bytes(header.value_at(), header.value_len()))
+        (!header.is_tombstone()).then(|| self.bytes(header.value_at(), header.value_len()))
     }
 
     #[inline]
@@ -308,9 +299,7 @@ impl<'a> Item<'a> {
         ValueType::of_number((self.header().word & FLAG_MASK) >> TYPE_SHIFT).unwrap_or_default()
     }
 
-    /// Returns the version of the mutation that wrote the item.
     #[inline]
-    #[expect(clippy::cast_possible_truncation, reason = "extracts the 16 bits of the node id")]
     pub(crate) fn version(self) -> Version {
         let header = self.header();
         if header.is_long() {
@@ -323,7 +312,6 @@ impl<'a> Item<'a> {
         Version { timestamp: Timestamp(header.word >> FLAG_BITS), node }
     }
 
-    /// Returns the time at which the record expires.
     #[inline]
     pub(crate) fn expires_at(self) -> Option<WallTime> {
         let header = self.header();
@@ -358,13 +346,12 @@ impl<'a> Item<'a> {
 
     /// Returns the mutation that wrote the item, with the key and value borrowed from the heap.
     pub(crate) fn mutation(self) -> Mutation<'a> {
-        let (version, expires_at) = (self.version(), self.expires_at());
         Mutation {
             key: self.key(),
             value: self.value(),
             value_type: self.value_type(),
-            version,
-            expires_at,
+            version: self.version(),
+            expires_at: self.expires_at(),
         }
     }
 }

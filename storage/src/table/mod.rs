@@ -35,10 +35,10 @@ mod tests;
 
 use std::num::{NonZeroU32, NonZeroU64};
 
-use crate::backend::Patch;
 use fastrand::Rng;
 use gridkv_cluster::{Mutation, Timestamp, Token, WallTime};
 
+use crate::backend::Patch;
 use bucket::{SLOT_COUNT, Tag};
 use directory::{DEPTH_MAX, Directory};
 use heap::{Heap, HeapSlot, HeapStep, item_bytes};
@@ -64,7 +64,7 @@ const STEPS_PER_REMOVAL: usize = 2;
 /// slot's contents, so the item can be accessed without going through the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SlotRef {
-    /// The segment number in the upper half, and the cell in the lower half.
+    /// The segment number in the upper half, and the location within it in the lower half.
     at: NonZeroU64,
     slot: HeapSlot,
 }
@@ -81,9 +81,8 @@ impl SlotRef {
     }
 
     #[inline]
-    #[expect(clippy::cast_possible_truncation, reason = "keeps the low half intentionally")]
     fn cell(self) -> Cell {
-        Cell(NonZeroU32::new(self.at.get() as u32).expect("a cell is not zero"))
+        Cell(NonZeroU32::new(self.at.get() as u32).expect("a location is never zero"))
     }
 }
 
@@ -108,14 +107,12 @@ impl Totals {
     fn of(slot: HeapSlot, heap: &Heap) -> Self {
         let item = heap.item(slot);
         let is_tombstone = item.is_tombstone();
+        let expires_at = item.expires_at().filter(|_| !is_tombstone);
         Self {
             key_count: u64::from(!is_tombstone),
             expiring_key_count: u64::from(slot.has_expiry()),
             volatile_key_count: u64::from(slot.has_expiry() && item.key_expiry().is_some()),
-            expiry_sum_ms: item
-                .expires_at()
-                .filter(|_| !is_tombstone)
-                .map_or(0, |at| at.as_millis().into()),
+            expiry_sum_ms: expires_at.map_or(0, |it| it.as_millis().into()),
             tombstone_count: u64::from(is_tombstone),
             payload_bytes: if is_tombstone { 0 } else { item.payload_bytes() },
             item_bytes: heap.bytes_of(slot) as u64,
@@ -149,13 +146,13 @@ pub(crate) struct Table {
     items: Items,
     directory: Directory,
     totals: Totals,
+    /// Memory used by the bucket arrays of all segments.
     array_bytes: u64,
     /// An upper bound on all timestamps in the table.
     timestamp_max: Timestamp,
 }
 
 impl Table {
-    /// Creates an empty table.
     pub(crate) fn new(locator: Locator) -> Self {
         let directory = Directory::new();
         let (totals, timestamp_max) = (Totals::default(), Timestamp::ZERO);
@@ -163,7 +160,6 @@ impl Table {
         Self { items, directory, totals, array_bytes: 0, timestamp_max }
     }
 
-    /// Looks up the item of a key.
     #[inline]
     pub(crate) fn find(&self, token: Token, key: &[u8]) -> Option<SlotRef> {
         debug_assert_eq!(token, (self.items.locator.token_of)(key));
@@ -265,8 +261,7 @@ impl Table {
         }
     }
 
-    /// Replaces the record at `slot_ref` with another record of the same key, and returns the updated
-    /// reference.
+    /// Replaces a record with another of the same key, and returns the updated reference.
     pub(crate) fn overwrite(&mut self, slot_ref: SlotRef, mutation: &Mutation<'_>) -> SlotRef {
         let previous = Totals::of(slot_ref.slot, &self.items.heap);
         self.timestamp_max = self.timestamp_max.max(mutation.version.timestamp);
@@ -290,8 +285,7 @@ impl Table {
         SlotRef { slot, ..slot_ref }
     }
 
-    /// Modifies the value at `slot_ref` in place if the new value suits its cell. Returns true on
-    /// success.
+    /// Modifies a value in place. Returns false if the new value needs a different cell.
     pub(crate) fn patch(&mut self, slot_ref: SlotRef, patch: Patch<'_>) -> bool {
         let previous = Totals::of(slot_ref.slot, &self.items.heap);
         if !self.items.heap.patch(slot_ref.slot, patch) {
@@ -361,7 +355,7 @@ impl Table {
     fn move_item(&mut self, cell: u32) {
         let token = self.token_of(self.items.heap.item_to_move(cell));
         let slot_ref = self.find_where(token, |slot| Heap::is_in(slot, cell));
-        let slot_ref = slot_ref.expect("each item has its slot");
+        let slot_ref = slot_ref.expect("every item is indexed");
         let slot = self.items.heap.relocate(slot_ref.slot);
         self.set_slot(slot_ref, slot);
     }
@@ -420,18 +414,14 @@ impl Table {
         rng: &mut Rng,
     ) -> impl Iterator<Item = SlotRef> + use<'t> {
         let (index, number) = self.draw_bucket(rng.u64(..), rng.usize(..));
-        let segment = self.directory.segment(index);
         let first = rng.usize(..SLOT_COUNT);
-        let bucket = segment.bucket(number);
+        let bucket = self.directory.segment(index).bucket(number);
         if let Some(bucket) = bucket {
             bucket.prefetch_items(&self.items.heap);
         }
-        let slots = (first..SLOT_COUNT).chain(0..first);
-        let slots =
-            slots.filter(move |slot| bucket.is_some_and(|bucket| bucket.is_occupied(*slot)));
-        slots.map(move |slot| {
-            let cell = Cell::new(number, slot);
-            SlotRef::new(index, cell, segment.slot(cell))
+        (first..SLOT_COUNT).chain(0..first).filter_map(move |slot| {
+            let bucket = bucket.filter(|it| it.is_occupied(slot))?;
+            Some(SlotRef::new(index, Cell::new(number, slot), bucket.slot(slot)))
         })
     }
 
@@ -441,7 +431,6 @@ impl Table {
         u32::try_from(product >> 64).expect("the scaled value is below the segment count")
     }
 
-    /// Returns the sums over all items.
     pub(crate) const fn totals(&self) -> &Totals {
         &self.totals
     }

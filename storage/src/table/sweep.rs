@@ -154,13 +154,8 @@ impl Teardown {
     fn of(table: Table) -> Self {
         let Table { items, directory, totals, array_bytes, .. } = table;
         let (trie, segments) = directory.into_parts();
-        Self {
-            heap: items.heap.retire(),
-            segments,
-            trie,
-            item_bytes: totals.item_bytes,
-            array_bytes,
-        }
+        let heap = items.heap.retire();
+        Self { heap, segments, trie, item_bytes: totals.item_bytes, array_bytes }
     }
 
     /// Returns the memory still to be freed, in bytes.
@@ -191,10 +186,7 @@ impl Teardown {
                 self.array_bytes -= segment.array_bytes();
             } else {
                 self.item_bytes = 0;
-                assert_eq!(
-                    self.array_bytes, 0,
-                    "the bucket arrays of a cleared table were miscounted"
-                );
+                assert_eq!(self.array_bytes, 0, "bucket array accounting is off");
                 if self.trie.free_subtree() {
                     return true;
                 }

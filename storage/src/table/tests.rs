@@ -3,11 +3,11 @@ use std::sync::Arc;
 
 use fastrand::Rng;
 use gridkv_cluster::{NodeId, ShardRange, Timestamp, Version};
-
 use proptest::prelude::*;
 
 use super::item::Item;
 use super::*;
+use crate::contract::token_of;
 
 impl Table {
     /// Checks all invariants of the table, item by item.
@@ -97,10 +97,10 @@ fn scan_all(table: &Table, budget: usize) -> Vec<Vec<u8>> {
 
 #[test]
 fn segments_split_with_low_index_overhead() {
-    let mut table = table(crate::contract::token_of);
+    let mut table = table(token_of);
     for number in 1..=40_000_u64 {
         let key = number.to_be_bytes();
-        table.insert(crate::contract::token_of(&key), &mutation(&key), 0);
+        table.insert(token_of(&key), &mutation(&key), 0);
         if number >= 5_000 && number % 500 == 0 {
             let index_bytes = table.memory_bytes() - table.totals().item_bytes;
             assert!(index_bytes < number * 15, "{index_bytes} bytes of index for {number} items");
@@ -108,22 +108,21 @@ fn segments_split_with_low_index_overhead() {
     }
     assert!(table.directory.segment_count() > 40);
     table.assert_invariants();
-    let expected: BTreeMap<Token, u64> = (1..=40_000)
-        .map(|number: u64| (crate::contract::token_of(&number.to_be_bytes()), number))
-        .collect();
+    let expected: BTreeMap<Token, u64> =
+        (1..=40_000).map(|number: u64| (token_of(&number.to_be_bytes()), number)).collect();
     let expected: Vec<_> = expected.values().map(|number| number.to_be_bytes().to_vec()).collect();
     assert_eq!(scan_all(&table, 333), expected);
 }
 
 #[test]
 fn emptied_table_releases_its_memory() {
-    let mut table = table(crate::contract::token_of);
+    let mut table = table(token_of);
     let empty = table.memory_bytes();
     fill(&mut table, 0..20_000);
     let full = table.memory_bytes();
     for number in 0..20_000_u64 {
         let key = number.to_be_bytes();
-        let slot_ref = table.find(crate::contract::token_of(&key), &key).unwrap();
+        let slot_ref = table.find(token_of(&key), &key).unwrap();
         table.remove(slot_ref);
     }
     table.assert_invariants();
@@ -135,16 +134,16 @@ fn emptied_table_releases_its_memory() {
 #[test]
 fn heap_is_compacted_after_mass_removal() {
     const COUNT: u64 = 30_000;
-    let mut table = table(crate::contract::token_of);
+    let mut table = table(token_of);
     fill(&mut table, 0..COUNT);
     let is_kept = |number: &u64| number % 10 == 3;
     for number in (0..COUNT).filter(|number| !is_kept(number)) {
         let key = number.to_be_bytes();
-        let slot_ref = table.find(crate::contract::token_of(&key), &key).unwrap();
+        let slot_ref = table.find(token_of(&key), &key).unwrap();
         table.remove(slot_ref);
     }
     table.compact(1_000);
-    assert!(!table.is_sparse(), "two steps a removal suffice");
+    assert!(!table.is_sparse(), "compaction keeps up with removals");
     table.assert_invariants();
     let kept: BTreeSet<_> =
         (0..COUNT).filter(is_kept).map(|it| it.to_be_bytes().to_vec()).collect();
@@ -156,9 +155,9 @@ fn heap_is_compacted_after_mass_removal() {
 
 #[test]
 fn totals_follow_values_of_any_length() {
-    let mut table = table(crate::contract::token_of);
+    let mut table = table(token_of);
     let (key, value) = (b"key", vec![1; 300_000]);
-    let token = crate::contract::token_of(key);
+    let token = token_of(key);
     let mut record = mutation(key);
     table.insert(token, &record, 0);
     for (len, expires) in
@@ -206,12 +205,10 @@ fn keys_with_colliding_tokens_are_found() {
     assert_eq!(table.totals(), &Totals::default());
 }
 
-#[test]
-fn insertion_respects_the_growth_bound() {
-    let mut table = table(crate::contract::token_of);
-    for number in 0..30_000_u64 {
-        let key = number.to_be_bytes();
-        let token = crate::contract::token_of(&key);
+fn check_growth_bound(token_of: fn(&[u8]) -> Token, keys: impl Iterator<Item = u64>) {
+    let mut table = table(token_of);
+    for (number, key) in keys.take(30_000).map(u64::to_be_bytes).enumerate() {
+        let token = token_of(&key);
         let mutation = mutation(&key);
         let bound = table.memory_bytes() + Table::item_bytes(&mutation);
         let bound = bound + table.growth_bytes_max(token);
@@ -220,14 +217,17 @@ fn insertion_respects_the_growth_bound() {
     }
 }
 
-/// Prefetching accepts any number of tokens and does not modify the table.
+#[test]
+fn insertion_respects_the_growth_bound() {
+    check_growth_bound(token_of, 0..);
+}
+
 #[test]
 fn prefetch_changes_nothing() {
-    let mut table = table(crate::contract::token_of);
+    let mut table = table(token_of);
     table.prefetch(&[Token::MIN, Token::MAX]);
     fill(&mut table, 0..1_000);
-    let tokens: Vec<Token> =
-        (0..100_u64).map(|number| crate::contract::token_of(&number.to_be_bytes())).collect();
+    let tokens: Vec<Token> = (0..100_u64).map(|number| token_of(&number.to_be_bytes())).collect();
     for len in [0, 1, 31, 32, 33, 100] {
         table.prefetch(&tokens[..len]);
     }
@@ -266,18 +266,9 @@ fn clustered_keys_do_not_inflate_the_index() {
     assert!(index_bytes < 60_000 * 15, "{index_bytes} bytes of index");
 }
 
-/// Inserting a clustered key grows the index by at most `growth_bytes_max`.
 #[test]
 fn clustered_insertion_respects_the_growth_bound() {
-    let mut table = table(leading_bytes);
-    for (number, token) in clustered_tokens(5).take(30_000).enumerate() {
-        let key = token.to_be_bytes();
-        let mutation = mutation(&key);
-        let bound = table.memory_bytes() + Table::item_bytes(&mutation);
-        let bound = bound + table.growth_bytes_max(Token(token));
-        table.insert(Token(token), &mutation, 0);
-        assert!(table.memory_bytes() <= bound, "item {number}");
-    }
+    check_growth_bound(leading_bytes, clustered_tokens(5));
 }
 
 /// Returns how often each of `tokens` is sampled, relative to a uniform share.
@@ -300,7 +291,6 @@ fn drawn_shares(tokens: impl Iterator<Item = u64>, count: usize) -> Vec<f64> {
     drawn.values().map(|times| f64::from(*times) / DRAWS_PER_KEY as f64).collect()
 }
 
-/// All keys are equally likely to be sampled, however they are clustered.
 #[test]
 fn sampling_is_uniform_in_clustered_segments() {
     for count in [5, 300, 1_000, 5_000] {

@@ -8,13 +8,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use gridkv_cluster::{Instant, Timestamp, Version, WallTime};
-use gridkv_storage::Durability;
 use gridkv_storage::backend::LogPosition;
 use gridkv_storage::disk::{Disk, Faults, SimulatedDisk};
 use gridkv_storage::file::{ShardCopy, Window, read_copies};
 
 use super::event::Event;
-use super::options::Backend;
 use super::store;
 use super::world::World;
 use crate::history::logical_value;
@@ -63,10 +61,8 @@ impl Backup {
     pub(super) fn restore(&self) -> BTreeMap<Vec<u8>, (Version, Vec<u8>)> {
         let mut records: BTreeMap<Vec<u8>, (Version, bool, Vec<u8>)> = BTreeMap::new();
         let restored = read_copies(&self.copies, self.window, &mut |mutation| {
-            let value = logical_value(
-                mutation.value_type,
-                mutation.value.expect("only values are restored"),
-            );
+            let value = mutation.value.expect("only values are restored");
+            let value = logical_value(mutation.value_type, value);
             let is_expired = mutation.expires_at.is_some_and(|at| at <= self.cut.wall());
             let newest = records.entry(mutation.key.to_vec()).or_default();
             if newest.0 < mutation.version {
@@ -74,7 +70,7 @@ impl Backup {
             }
         });
         let restored = restored.expect("a backup can be read");
-        assert_eq!((restored.damaged_count, restored.missing_count), (0, 0), "a backup is sound");
+        assert_eq!((restored.damaged_count, restored.missing_count), (0, 0), "corrupt backup");
         // Expired records are also restored, but are not visible to clients.
         let records = records.into_iter().filter(|(_, (_, is_expired, _))| !is_expired);
         records.map(|(key, (version, _, value))| (key, (version, value))).collect()
@@ -84,18 +80,13 @@ impl Backup {
 impl World {
     /// Starts a backup of all nodes. Returns `false` if a backup is not currently possible.
     pub(super) fn start_backup(&mut self) -> bool {
-        let has_durable_wal =
-            self.options.backend == Backend::File && self.options.durability == Durability::Commit;
-        // A backup waits for every clock to reach the fastest one, so large clock jumps rule it
-        // out.
-        let has_bounded_clocks = self.options.faults.wild_jump.is_none();
-        let are_all_healthy = (0..self.nodes.len()).all(|node| {
-            let it = &self.nodes[node];
-            let is_member = it.process.as_ref().is_some_and(|process| process.own().is_some());
-            is_member && !it.is_paused && !it.has_failed_wal && !it.is_corrupted
+        let are_all_healthy = self.nodes.iter().all(|node| {
+            let is_member = node.process.as_ref().is_some_and(|it| it.own().is_some());
+            is_member && !node.is_paused && !node.has_failed_wal && !node.is_corrupted
         });
-        if !has_durable_wal
-            || !has_bounded_clocks
+        // A backup waits for every clock to reach the fastest one, which large jumps prevent.
+        if !self.options.has_durable_wal()
+            || self.options.faults.wild_jump.is_some()
             || !are_all_healthy
             || self.departure.is_some()
             || self.backups.in_progress.is_some()
@@ -128,14 +119,11 @@ impl World {
     pub(super) fn back_up(&mut self) {
         // First wait for any backup that started during the fault phase.
         let is_idle = |world: &Self| world.backups.in_progress.is_none();
-        assert!(self.run_until(BACKUP_TIMEOUT, is_idle), "a backup is never taken");
+        assert!(self.run_until(BACKUP_TIMEOUT, is_idle), "the backup timed out");
         let previous_count = self.backups.done.len();
         if self.start_backup() {
-            assert!(self.run_until(BACKUP_TIMEOUT, is_idle), "a backup is never taken");
-            assert!(
-                self.backups.done.len() > previous_count,
-                "a healthy cluster abandons a backup"
-            );
+            assert!(self.run_until(BACKUP_TIMEOUT, is_idle), "the backup timed out");
+            assert!(self.backups.done.len() > previous_count, "the backup was abandoned");
         }
     }
 
@@ -175,9 +163,9 @@ impl World {
     /// Advances one node's part of a backup as far as currently possible.
     fn back_up_node(&mut self, node: usize, backup: &mut Backup) {
         let now = self.node_now(node);
-        let it = &mut self.nodes[node];
+        let host = &mut self.nodes[node];
         // Running another node may have triggered a cluster-wide power failure.
-        let Some(process) = &mut it.process else { return };
+        let Some(process) = &mut host.process else { return };
         match &mut backup.parts[node] {
             NodeProgress::Started { rolled } => {
                 if now.wall <= backup.cut.wall() + self.options.drift_max {
@@ -206,8 +194,8 @@ impl World {
                 // Snapshots of earlier releases record the token key from before the node joined.
                 let has_own_key = self.options.has_upgrades && !self.options.has_epilogue;
                 for (shard, store) in &mut stores {
-                    let names = store.record_files().expect("its records are in files");
-                    let disk = copy_files(&it.disks[usize::from(*shard)], &names);
+                    let names = store.record_files().expect("the store is file-backed");
+                    let disk = copy_files(&host.disks[usize::from(*shard)], &names);
                     let shard = store::Shard { index: *shard, count, has_own_key };
                     backup.copies.push(store::copy(shard, disk));
                     store.unpin();

@@ -18,7 +18,6 @@ use super::world::World;
 /// Interval at which the operator checks the progress of a change.
 const CHECK_INTERVAL: Duration = Duration::from_millis(700);
 
-/// The kind of a departure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum DepartureKind {
     /// The member leaves gracefully and transfers its data.
@@ -44,7 +43,6 @@ pub(super) enum DepartureKind {
 pub(super) struct Departure {
     pub(super) node: usize,
     id: MemberId,
-    /// The member's node ID.
     own: Option<NodeId>,
     kind: DepartureKind,
     /// The highest epoch seen on any node. That node may have died before persisting it.
@@ -67,6 +65,10 @@ struct MistakenRemoval {
 }
 
 impl Departure {
+    const fn new(node: usize, id: MemberId, own: Option<NodeId>, kind: DepartureKind) -> Self {
+        Self { node, id, own, kind, seen: 0, mistaken: None, partner: None, lost: None }
+    }
+
     /// Returns the nodes that may lose their membership at any time.
     pub(super) fn nodes(&self) -> impl Iterator<Item = usize> {
         [Some(self.node), self.mistaken.map(|it| it.node)].into_iter().flatten()
@@ -84,9 +86,8 @@ impl World {
         let are_all_members = self.running().count() == self.options.node_count
             && self.running().all(|(_, process)| process.own().is_some());
         // A former member that is still rejoining cannot leave yet.
-        let topologies = self.running().filter_map(|(_, process)| process.topology());
-        let newest = topologies.max_by_key(|it| it.epoch);
-        let is_member = newest.is_some_and(|it| it.member(self.nodes[node].id(node)).is_some());
+        let newest = self.newest_topology();
+        let is_member = newest.is_some_and(|it| it.member(self.member_id(node)).is_some());
         if self.departure.is_some() || !are_all_members || !is_member || self.options.node_count < 2
         {
             return false;
@@ -98,7 +99,7 @@ impl World {
                 // A different weight ends the even-ranges layout; a later change may restore it.
                 let weights = if self.options.weight == 1 { [1, 1, 4] } else { [4, 16, 40] };
                 self.nodes[node].weight = weights[self.injector.rng.usize(..3)];
-                self.stop(node, false);
+                self.kill_process(node);
                 self.schedule_start(node, 1_000);
                 self.report.count("changes: Weight");
                 return true;
@@ -122,9 +123,7 @@ impl World {
         };
         self.report.count(&format!("changes: {kind:?}"));
         let own = self.nodes[node].process.as_ref().and_then(Process::own);
-        let id = self.nodes[node].id(node);
-        let (seen, mistaken, partner, lost) = (0, None, None, None);
-        let mut departure = Departure { node, id, own, kind, seen, mistaken, partner, lost };
+        let mut departure = Departure::new(node, self.member_id(node), own, kind);
         if kind == DepartureKind::IsCutOff {
             let other = (node + self.injector.rng.usize(1..self.options.node_count))
                 % self.options.node_count;
@@ -136,7 +135,7 @@ impl World {
         self.trace.log(self.now, || format!("{departure:?}"));
         self.departure = Some(departure);
         if matches!(kind, DepartureKind::IsRemoved | DepartureKind::IsReplaced) {
-            self.stop(node, true);
+            self.crash_machine(node);
             self.loss_tracker.lose(self.now, node, own);
             let replaces =
                 if kind == DepartureKind::IsReplaced { format!("n{node}") } else { String::new() };
@@ -167,7 +166,7 @@ impl World {
         let (is_leaving, is_removed) = (is_listed(|it| &it.leaving), is_listed(|it| &it.gone));
         let epoch = newest.map(|it| it.epoch);
         self.trace.log(self.now, || {
-            format!("operator looks after n{node}, {kind:?}: epoch {epoch:?}, leaving {is_leaving}")
+            format!("operator checks n{node}, {kind:?}: epoch {epoch:?}, leaving {is_leaving}")
         });
         if epoch.is_some() && member.is_none() {
             return self.on_member_gone(departure, epoch);
@@ -189,7 +188,7 @@ impl World {
             // Completes any change that was accepted but not reported.
             DepartureKind::Stays => Change::Nothing,
             DepartureKind::Leaves | DepartureKind::MayStay if !is_leaving => {
-                Change::Leave(id.0, true)
+                Change::Leave { id: id.0, is_forced: true }
             }
             DepartureKind::IsRemoved | DepartureKind::IsCutOff if !is_removed => {
                 Change::Remove(id.0)
@@ -208,16 +207,12 @@ impl World {
     fn on_member_gone(&mut self, departure: Departure, epoch: Option<u64>) {
         let Departure { node, own, kind, seen, .. } = departure;
         if let Some(MistakenRemoval { node: other, id, own: victim }) = departure.mistaken {
-            let (is_alive, kind) = (kind == DepartureKind::IsCutOff, DepartureKind::Stays);
-            let lost = Some((node, own));
             // Votes for the removal expire with the next epoch.
             let seen = epoch.map_or(seen, |epoch| epoch + 1);
-            let (mistaken, partner) = (None, None);
-            let departure =
-                Departure { node: other, id, own: victim, kind, seen, mistaken, partner, lost };
-            self.departure = Some(departure);
-            if is_alive {
-                self.stop(node, false);
+            let next = Departure::new(other, id, victim, DepartureKind::Stays);
+            self.departure = Some(Departure { seen, lost: Some((node, own)), ..next });
+            if kind == DepartureKind::IsCutOff {
+                self.kill_process(node);
                 self.renew(node, "");
             }
             return self.after(CHECK_INTERVAL, Event::Operator);
@@ -225,13 +220,8 @@ impl World {
         self.complete_departure(departure);
         // Other members now hold its data.
         self.loss_tracker.heal(self.now, node, own);
-        if matches!(
-            kind,
-            DepartureKind::Leaves
-                | DepartureKind::MayStay
-                | DepartureKind::Stays
-                | DepartureKind::IsCutOff
-        ) {
+        // A dead member's machine was already reused when the departure started.
+        if !matches!(kind, DepartureKind::IsRemoved | DepartureKind::IsReplaced) {
             self.retire_member(node, own);
         }
     }
@@ -243,12 +233,11 @@ impl World {
         let Some(Departure { node, .. }) = self.departure.filter(is_replaced) else { return };
         self.nodes[node].replaces.clear();
         if self.nodes[node].process.as_ref().is_some_and(|it| it.own().is_none()) {
-            self.stop(node, false);
+            self.kill_process(node);
             self.schedule_start(node, 500);
         }
     }
 
-    /// Marks a departure as complete.
     fn complete_departure(&mut self, departure: Departure) {
         self.departure = None;
         if let Some((node, own)) = departure.lost {
@@ -272,17 +261,17 @@ impl World {
         if self.majority.contains(&other) {
             return;
         }
-        let mistaken = MistakenRemoval { node: other, id: self.nodes[other].id(other), own };
+        let mistaken = MistakenRemoval { node: other, id: self.member_id(other), own };
         self.departure = Some(Departure { mistaken: Some(mistaken), ..departure });
         self.report.count("changes: a mistake");
-        self.trace.log(self.now, || format!("operator takes n{other} for the one that is dead"));
+        self.trace.log(self.now, || format!("operator removes n{other} by mistake"));
         self.request_change(Change::Remove(mistaken.id.0), Some(mistaken.id));
     }
 
     /// Requests a change from any member except `except`.
     pub(super) fn request_change(&mut self, change: Change, except: Option<MemberId>) {
         let is_candidate = |(at, process): &(usize, &Process)| {
-            let is_other = Some(self.nodes[*at].id(*at)) != except;
+            let is_other = Some(self.member_id(*at)) != except;
             process.own().is_some() && !self.nodes[*at].is_paused && is_other
         };
         let candidates: Vec<usize> =
@@ -293,11 +282,7 @@ impl World {
         let at = candidates[self.injector.rng.usize(..candidates.len())];
         let now = self.node_now(at);
         let accepts_loss = !self.options.is_within_tolerance;
-        self.nodes[at].process.as_mut().expect("the node is running").order(
-            now,
-            change,
-            accepts_loss,
-        );
+        self.process_mut(at).order(now, change, accepts_loss);
         self.run_iteration(at);
     }
 
@@ -305,8 +290,7 @@ impl World {
     /// cancels the change, and then restores the original value.
     fn advance_replication_change(&mut self, is_raising: bool) {
         let original = self.options.replica_count;
-        let topologies = self.running().filter_map(|(_, process)| process.topology());
-        let newest = topologies.max_by_key(|it| it.epoch);
+        let newest = self.newest_topology();
         let current = newest.map_or(original, |it| it.replica_count);
         let is_rebalanced = newest.is_some_and(|it| it.moving_count() == 0);
         if !is_raising && current == original {
@@ -327,7 +311,7 @@ impl World {
     /// Stops the process of a member that has left. No data is lost, because other members hold all
     /// of it.
     fn retire_member(&mut self, node: usize, own: Option<NodeId>) {
-        self.stop(node, false);
+        self.kill_process(node);
         self.loss_tracker.heal(self.now, node, own);
         self.renew(node, "");
     }

@@ -9,12 +9,12 @@ use gridkv_cluster::{Instant, Token, WallTime};
 
 use crate::driver::Call;
 use crate::event::Event;
-use crate::history::{Class, History, Kind, OpOutcome, Operation, Value};
+use crate::history::{Class, Kind, OpOutcome, Operation, Value};
 use crate::options::Options;
 use crate::stream::stream;
 use crate::world::{WALL_START, World};
 
-/// Maximum number of operations in one run, across all clients.
+/// Maximum number of operations in one run, across all clients. The checkers cannot handle more.
 const OPERATION_COUNT_MAX: usize = 6_000;
 /// Number of reads issued around the expiry time of a value.
 const EXPIRY_READ_COUNT: usize = 4;
@@ -84,14 +84,8 @@ impl Clients {
         }
     }
 
-    /// Returns a random think time.
     pub(super) fn think(&mut self) -> Duration {
         self.think_max * self.rng.u32(0..=1_000) / 1_000
-    }
-
-    /// Returns `true` once the run has as many operations as the checkers can handle.
-    fn is_history_full(&self, history: &History) -> bool {
-        history.operations.len() >= OPERATION_COUNT_MAX
     }
 
     /// Marks a client as idle after its operation.
@@ -202,6 +196,10 @@ impl Clients {
 }
 
 impl World {
+    fn accepts_operations(&self) -> bool {
+        self.clients.is_on && self.history.operations.len() < OPERATION_COUNT_MAX
+    }
+
     /// Starts all clients and the background scan.
     pub(super) fn start_clients(&mut self) {
         self.clients.is_on = true;
@@ -214,21 +212,18 @@ impl World {
 
     /// Starts a client's next operation, possibly after moving the client to another node.
     pub(super) fn on_client(&mut self, client: usize) {
-        let is_history_full = self.clients.is_history_full(&self.history);
         // The final checks do not belong to any client.
         let is_idle = self.clients.list.get(client).is_some_and(|it| !it.is_busy);
-        if !self.clients.is_on || is_history_full || !is_idle {
+        if !self.accepts_operations() || !is_idle {
             return;
         }
         let node = self.clients.list[client].node;
-        let is_available = |it: &super::world::Node| it.process.is_some() && !it.is_paused;
-        let switches_node =
-            self.clients.rng.u8(..100) < if is_available(&self.nodes[node]) { 1 } else { 30 };
-        if switches_node {
+        let switch_percent = if self.nodes[node].is_available() { 1 } else { 30 };
+        if self.clients.rng.u8(..100) < switch_percent {
             self.clients.list[client].node = self.clients.rng.usize(..self.options.node_count);
         }
         let node = self.clients.list[client].node;
-        if !is_available(&self.nodes[node]) {
+        if !self.nodes[node].is_available() {
             let pause = self.clients.think() + Duration::from_millis(20);
             return self.after(pause, Event::Client(client));
         }
@@ -249,7 +244,7 @@ impl World {
     /// Writes a key through a random node, concurrently with the clients.
     pub(super) fn write_concurrently(&mut self, key: usize, level: Level) {
         let node = self.clients.rng.usize(..self.options.node_count);
-        if self.nodes[node].process.is_some() && !self.nodes[node].is_paused {
+        if self.nodes[node].is_available() {
             let write = self.probe_operation(node, key, Kind::Write, level);
             let value = self.clients.value(true);
             self.start_operation(Operation { value, ..write });
@@ -276,32 +271,23 @@ impl World {
         let now = self.node_now(node);
         let key = key_of(operation.key);
         let index = self.history.operations.len();
-        let args = if operation.kind.is_read_modify_write() {
-            self.command_args(index, &operation)
-        } else {
-            Vec::new()
-        };
-        let process = self.nodes[node].process.as_mut().expect("the node is running");
         let (tag, level) = (index as u64, operation.level);
-        let is_started = match operation.kind {
-            Kind::Read => {
-                process.call(now, tag, key, Call::Get, level);
-                true
-            }
+        let call = match operation.kind {
+            Kind::Read => Some(Call::Get),
             Kind::Write => {
-                let (value, expires_at) = (operation.value.clone(), operation.expires_at);
-                process.call(now, tag, key, Call::Set { value, expires_at }, level);
-                true
+                Some(Call::Set { value: operation.value.clone(), expires_at: operation.expires_at })
             }
-            Kind::Delete => {
-                process.call(now, tag, key, Call::Delete, level);
-                true
-            }
-            _ => {
-                let core = self.clients.rng.usize(..process.core_count());
-                let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-                process.request(core, tag, &args, level)
-            }
+            Kind::Delete => Some(Call::Delete),
+            _ => None,
+        };
+        let is_started = if let Some(call) = call {
+            self.process_mut(node).call(now, tag, key, call, level);
+            true
+        } else {
+            let args = self.command_args(index, &operation);
+            let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
+            let core = self.clients.rng.usize(..self.options.layouts[node].cores);
+            self.process_mut(node).request(core, tag, &args, level)
         };
         self.trace.record(self.now, [11, node as u64, tag]);
         self.trace.log(self.now, || {
@@ -311,14 +297,12 @@ impl World {
         });
         if is_started {
             self.history.pending.insert(index);
+            self.history.operations.push(operation);
+            self.run_iteration(node);
         } else {
             operation.completed = Some(self.now);
             operation.outcome = OpOutcome::NotApplied;
-        }
-        self.history.operations.push(operation);
-        if is_started {
-            self.run_iteration(node);
-        } else {
+            self.history.operations.push(operation);
             self.on_completed(index);
         }
         index
@@ -328,8 +312,8 @@ impl World {
     /// differ, but once one client has seen the key as expired, no other client may see the value.
     fn schedule_expiry_reads(&mut self, index: usize) {
         let operation = &self.history.operations[index];
-        let (key, is_acknowledged) =
-            (operation.key, matches!(operation.outcome, OpOutcome::Acknowledged(_)));
+        let key = operation.key;
+        let is_acknowledged = matches!(operation.outcome, OpOutcome::Acknowledged(_));
         let Some(expires_at) = operation.expires_at.filter(|_| is_acknowledged) else { return };
         if !self.clients.classes.get(key).is_some_and(|it| it.uses_consensus()) {
             return;
@@ -355,10 +339,10 @@ impl World {
     pub(super) fn read_at_holders(&mut self, key: usize) {
         let token = token_of_key(key);
         for node in 0..self.nodes.len() {
-            let it = &self.nodes[node];
-            let placement = it.process.as_ref().and_then(|process| process.placement());
+            let host = &self.nodes[node];
+            let placement = host.process.as_ref().and_then(|process| process.placement());
             if placement
-                .is_some_and(|placement| placement.replicas(token).first() == it.own.as_ref())
+                .is_some_and(|placement| placement.replicas(token).first() == host.own.as_ref())
             {
                 self.read_concurrently(node, key);
             }
@@ -367,8 +351,7 @@ impl World {
 
     /// Reads a key at `linearizable`, concurrently with the clients.
     fn read_concurrently(&mut self, node: usize, key: usize) {
-        let is_present = self.nodes[node].process.is_some() && !self.nodes[node].is_paused;
-        if self.clients.is_on && is_present && !self.clients.is_history_full(&self.history) {
+        if self.accepts_operations() && self.nodes[node].is_available() {
             let read = self.probe_operation(node, key, Kind::Read, Level::Linearizable);
             self.start_operation(read);
         }
@@ -392,10 +375,9 @@ impl World {
             Level::Count(_) => "Count".to_owned(),
             level => format!("{level:?}"),
         };
-        let counter = format!("operations: {kind:?} at {level} {outcome}");
-        self.report.count(&counter);
+        self.report.count(&format!("operations: {kind:?} at {level} {outcome}"));
         let seen = match &operation.outcome {
-            OpOutcome::Found(found) => found.as_ref().map(|it| it.1.clone()).or(Some(None)),
+            OpOutcome::Found(found) => Some(found.as_ref().and_then(|(_, value)| value.clone())),
             OpOutcome::Acknowledged(_) => {
                 let before = operation.before.as_ref().and_then(|it| it.exactly().cloned());
                 before.map(|before| operation.apply(&before).unwrap_or(before))

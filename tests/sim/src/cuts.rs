@@ -8,42 +8,22 @@ use gridkv_storage::Eviction;
 
 use super::history::{Kind, OpOutcome, Operation, wall_at};
 use super::network::USER_TIMEOUT;
-use super::options::{Backend, Faults, Layout, Options};
+use super::options::{Backend, Options};
 use super::world::World;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time between two changes.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Returns a fully formed cluster.
-fn formed_cluster(node_count: usize) -> World {
-    formed_cluster_on(node_count, Backend::Memory)
-}
-
-fn formed_cluster_on(node_count: usize, backend: Backend) -> World {
+fn formed_cluster(node_count: usize, backend: Backend) -> World {
     let options = Options {
-        node_count,
-        layouts: vec![Layout { shards: 1, cores: 1 }; node_count],
-        replica_count: 3,
         backend,
-        repair_interval: Duration::from_secs(600),
-        faults: Faults::default(),
-        clock_spread: Duration::ZERO,
-        drift_ppm: 0,
-        persist_failure_percent: 0,
-        persist_slow_percent: 0,
         has_upgrades: false,
         request_timeout: REQUEST_TIMEOUT,
-        ..Options::draw(1)
+        ..Options::fault_free(1, node_count)
     };
     let mut world = World::new(options, None);
     (0..node_count).for_each(|node| world.start(node));
-    let is_member = |world: &World| {
-        world.running().all(|(_, it)| {
-            it.topology().is_some_and(|it| it.members.len() == node_count && it.moving_count() == 0)
-        })
-    };
-    assert!(world.run_until(Duration::from_secs(60), is_member), "they find together");
+    assert!(world.run_until(Duration::from_secs(60), World::has_formed), "formation timed out");
     world.run_for(Duration::from_secs(3));
     world
 }
@@ -67,7 +47,7 @@ fn run_on_keys(world: &mut World, node: usize, kind: Kind, keys: &[usize]) -> Ve
 #[test]
 fn commands_avoid_an_unreachable_proposer() {
     for (from, to) in [(2, 0), (0, 2)] {
-        let mut world = formed_cluster(3);
+        let mut world = formed_cluster(3, Backend::Memory);
         world.network.cut(world.now, from, to);
         let cut_at = world.now;
         for key in 0.. {
@@ -84,10 +64,8 @@ fn commands_avoid_an_unreachable_proposer() {
         let failed = operations.iter().filter(|it| !is_done(it));
         let last = failed.map(|it| it.invoked).max().expect("the third node proposes some of them");
         let outage = last.saturating_since(cut_at);
-        assert!(
-            outage < REQUEST_TIMEOUT + Duration::from_millis(200),
-            "n{from} to n{to}: {outage:?}"
-        );
+        let outage_max = REQUEST_TIMEOUT + Duration::from_millis(200);
+        assert!(outage < outage_max, "n{from} to n{to}: {outage:?}");
     }
 }
 
@@ -96,16 +74,15 @@ fn commands_avoid_an_unreachable_proposer() {
 #[test]
 fn second_removal_loses_nothing_unless_accepted() {
     for accepts_loss in [false, true] {
-        let mut world = formed_cluster(5);
+        let mut world = formed_cluster(5, Backend::Memory);
         world.options.is_within_tolerance = !accepts_loss;
         world.cut_off([3, 4]);
         let keys: Vec<usize> = (0..100).collect();
         let written = run_on_keys(&mut world, 3, Kind::Write, &keys);
         assert!(written.len() > 10, "{written:?}");
         for node in [3, 4] {
-            let (now, id) = (world.node_now(0), world.nodes[node].id(node));
-            let process = world.nodes[0].process.as_mut().expect("it runs");
-            process.order(now, Change::Remove(id.0), accepts_loss);
+            let (now, id) = (world.node_now(0), world.member_id(node));
+            world.process_mut(0).order(now, Change::Remove(id.0), accepts_loss);
             world.run_iteration(0);
             world.run_for(Duration::from_secs(10));
         }
@@ -121,15 +98,15 @@ fn second_removal_loses_nothing_unless_accepted() {
 #[test]
 fn full_cluster_takes_writes_again() {
     for (node_count, backend) in [(3, Backend::Memory), (5, Backend::Memory), (3, Backend::File)] {
-        let mut world = formed_cluster_on(node_count, backend);
+        let mut world = formed_cluster(node_count, backend);
         for (node, kibibytes) in world.nodes.iter_mut().zip([96, 128, 160, 112, 144]) {
-            for (_, store) in node.process.as_mut().expect("it runs").stores_mut() {
+            for (_, store) in node.process.as_mut().unwrap().stores_mut() {
                 store.set_memory_limit(Some(kibibytes << 10), Eviction::Refuse);
             }
         }
         let mut keys = 0..;
         while !world.history.operations.iter().any(|it| it.outcome == OpOutcome::NotApplied) {
-            assert!(keys.start < 20_000, "no write is refused as not applied");
+            assert!(keys.start < 20_000, "the stores never filled up");
             let soon = wall_at(world.now) + Duration::from_millis(200);
             for key in keys.by_ref().take(200) {
                 let write =

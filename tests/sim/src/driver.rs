@@ -2,26 +2,17 @@
 //! the node's other cores. The simulator passes plain values where the engine uses rings, sockets
 //! and mailboxes. All decision-making code is the engine's own.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
-use gridkv_cluster::anti_entropy::{Compared, Stats};
-use gridkv_cluster::quorum::{Archive, Config, Coordinator, Level, ReplicaState};
-use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::state::Survey;
-use gridkv_cluster::topology::collection::Settled;
-use gridkv_cluster::topology::slots::Filled;
-use gridkv_cluster::wire::message::{DecodeError, PeerRequest, Reply};
-use gridkv_cluster::{
-    Instant, NodeId, Now, ShardRange, Timestamp, Token, TokenKey, Version, WallTime,
-};
+use gridkv_cluster::quorum::{Config, Level, Quorums};
+use gridkv_cluster::state::{ClusterState, Survey};
+use gridkv_cluster::{Instant, NodeId, Now, Timestamp, Token, Version, WallTime};
 use gridkv_core::clock::ManualClock;
 use gridkv_core::commands::table::command_of;
-use gridkv_core::core_forwarding;
-use gridkv_core::dispatch::{Place, Replication, ReplicationOutput, ReplicationSetup};
+use gridkv_core::core_forwarding::Mail;
+use gridkv_core::dispatch::{Replication, ReplicationOutput, ReplicationSetup};
 use gridkv_core::equivalent::{self, Words};
 use gridkv_core::error::Error;
 use gridkv_core::job::{Access, Job};
@@ -32,72 +23,25 @@ use gridkv_core::resp::{Protocol, Value};
 use gridkv_core::shard::{Expiry, SetOptions, Shard, ShardOptions};
 use gridkv_core::shards::{Layout, Shards};
 use gridkv_storage::{Durability, Storage};
-use rkyv::util::AlignedVec;
 
 use crate::history::logical_value;
+use crate::options::{Backend, Options};
+use crate::process::OP_COUNT_MAX;
 use crate::shared_reads::SharedReads;
 
-/// Maximum value size, in bytes.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 /// Number of slots scanned per event loop iteration for values that have expired on every node's
 /// clock.
 const EXPIRY_BUDGET: usize = 64;
 
-/// The parameters for creating a core.
-pub(crate) struct Setup {
-    /// The configuration of its coordinator.
-    pub(crate) config: Config,
-    /// The hash key for computing tokens.
-    pub(crate) token_key: TokenKey,
-    /// Number of shards on the node.
-    pub(crate) shard_count: u16,
-    /// Number of cores on the node.
-    pub(crate) core_count: usize,
-    /// The index of this core.
-    pub(crate) core: usize,
-    /// The stores of its shards, in order.
-    pub(crate) stores: Vec<Box<dyn Storage>>,
-    /// The durability level required to acknowledge a write.
-    pub(crate) durability: Durability,
-    /// Interval between full anti-entropy rounds.
-    pub(crate) repair_interval: Duration,
-    /// Maximum number of slots that anti-entropy compares at a time. Must be a power of two.
-    pub(crate) section_slots: u16,
-    /// Size of its sync log, in bytes.
-    pub(crate) sync_log_bytes: usize,
-    /// Seed for the core's random number generator.
-    pub(crate) seed: u64,
-}
-
-/// Returns the shards that a core runs.
-#[must_use]
-pub(crate) fn shards_of(core: usize, shard_count: u16, core_count: usize) -> Vec<u16> {
-    Layout { shard_count, core_count }.shards_of(core).collect()
-}
-
-/// Returns the core that runs a shard.
-#[must_use]
-pub(crate) fn core_of_shard(shard: u16, shard_count: u16, core_count: usize) -> usize {
-    Layout { shard_count, core_count }.core_of_shard(shard)
-}
-
 /// A single-key call of the embedded API.
 #[derive(Clone, Debug)]
 pub(crate) enum Call {
-    /// Reads the key.
     Get,
-    /// Sets the key to a value.
-    Set {
-        /// The value.
-        value: Vec<u8>,
-        /// The expiry time.
-        expires_at: Option<WallTime>,
-    },
-    /// Deletes the key.
+    Set { value: Vec<u8>, expires_at: Option<WallTime> },
     Delete,
 }
 
-/// The result of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Called {
     /// The version of the value or tombstone, and the value if it exists.
@@ -108,87 +52,23 @@ pub(crate) enum Called {
     Deleted(Version, bool),
 }
 
-/// An action for the driver.
-#[derive(Debug)]
+/// An output of a core, for its process to execute.
 pub(crate) enum Effect {
-    /// Send a message to a peer's shard. If it cannot be sent, call [`Core::on_lost`].
-    PeerRequest {
-        /// The receiver.
-        to: Peer,
-        /// The message.
-        ask: PeerRequest,
-        /// The mutation that the message refers to.
-        mutation: Archive,
-    },
-    /// Send a reply to a peer's core.
-    Response {
-        /// The link on which the request arrived.
-        link: u32,
-        /// The reply.
-        reply: Reply,
-        /// The record attached to the reply.
-        record: Option<AlignedVec>,
-    },
-    /// Forward a command to a peer. If it cannot be sent, call [`Core::on_unsent`].
-    Command {
-        /// The receiver.
-        to: Peer,
-        /// The command's ID.
-        id: u64,
-        /// The command, encoded as a frame entry.
-        entry: Vec<u8>,
-    },
-    /// Send the reply to a peer's command.
-    CommandReply {
-        /// The link on which the command arrived.
-        link: u32,
-        /// The reply, encoded as a frame entry.
-        entry: Vec<u8>,
-    },
-    /// Notify the membership layer that the core has caught up with its peers.
-    CaughtUp,
-    /// Notify the membership layer that the core has backfilled slots that are migrating to the
-    /// node.
-    Filled(Vec<Filled>),
-    /// Notify the membership layer that the core has completed anti-entropy for a round of
-    /// tombstone garbage collection, including messages that had arrived earlier.
-    Settled(Settled),
-    /// Notify the membership layer that the store with this ID has lost acknowledged writes.
-    DataLossSuspected(u64),
+    Replication(ReplicationOutput),
     /// A request completed with a reply or an error message.
     Replied {
-        /// The request's tag.
         tag: u64,
-        /// The reply.
         reply: Result<Vec<u8>, String>,
     },
-    /// A call completed.
     Called {
-        /// The call's tag.
         tag: u64,
-        /// The result.
         result: Result<Called, Error>,
     },
 }
 
-/// A shard of a peer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Peer {
-    /// The node.
-    pub(crate) node: NodeId,
-    /// The node's address.
-    pub(crate) address: SocketAddr,
-    /// The shard's index within the node.
-    pub(crate) shard: u16,
-}
-
-/// A message from one core to another.
-pub(crate) struct Mail(core_forwarding::Mail);
-
 /// Results of completed calls.
 type Completions = Arc<Mutex<VecDeque<(u64, Result<Called, Error>)>>>;
 
-/// A simulated core.
 pub(crate) struct Core {
     core: machine::Core,
     shared_reads: SharedReads,
@@ -197,29 +77,42 @@ pub(crate) struct Core {
 }
 
 impl Core {
-    /// Creates a core in its initial state.
-    #[must_use]
-    pub(crate) fn new(setup: Setup) -> Self {
-        let Setup { config, token_key, shard_count, core_count, core, stores, .. } = setup;
-        let layout = Layout { shard_count, core_count };
+    /// Creates core `id` of a node from the stores of its shards, in shard order.
+    pub(crate) fn new(
+        id: usize,
+        layout: Layout,
+        stores: Vec<Box<dyn Storage>>,
+        options: &Options,
+        seed: u64,
+    ) -> Self {
         let shards = ShardOptions {
-            token_key,
-            durability: setup.durability,
+            token_key: crate::token_key(),
+            durability: match options.backend {
+                Backend::File => options.durability,
+                Backend::Memory => Durability::None,
+            },
             value_bytes_max: VALUE_BYTES_MAX,
             longest_value: Arc::default(),
             changed: Rc::default(),
         };
         let replication = Some(ReplicationSetup {
-            config,
-            sync_log_bytes: setup.sync_log_bytes,
-            seed: setup.seed,
-            repair_interval: setup.repair_interval,
-            section_slots: setup.section_slots,
+            config: Config {
+                request_timeout: options.request_timeout,
+                quorums: Quorums { write: None, read: None },
+                drift_max: options.drift_max,
+                has_read_leases: options.has_read_leases,
+                op_count_max: OP_COUNT_MAX,
+                op_bytes_max: 16 << 20,
+            },
+            sync_log_bytes: options.sync_log_bytes,
+            seed,
+            repair_interval: options.repair_interval,
+            section_slots: options.section_slots,
             move_rate: None,
         });
         let clock = Rc::new(ManualClock::default());
         let setup = machine::Setup {
-            id: core,
+            id,
             layout,
             stores,
             shards,
@@ -232,7 +125,7 @@ impl Core {
         Self { core, shared_reads, completions: Completions::default(), effects: VecDeque::new() }
     }
 
-    fn replication(&self) -> &Replication {
+    pub(crate) fn replication(&self) -> &Replication {
         self.core.replication.as_ref().expect("a simulated node is in a cluster")
     }
 
@@ -240,28 +133,8 @@ impl Core {
         self.core.replicate(event).expect("a simulated node is in a cluster")
     }
 
-    /// Returns the latest cluster state.
-    #[must_use]
     pub(crate) fn state(&self) -> Option<&ClusterState> {
         self.replication().state()
-    }
-
-    /// Returns the coordinator, for reading its counters.
-    #[must_use]
-    pub(crate) fn coordinator(&self) -> &Coordinator {
-        self.replication().coordinator()
-    }
-
-    /// Returns the anti-entropy progress for each peer.
-    #[must_use]
-    pub(crate) fn compared(&self, now: Instant) -> BTreeMap<NodeId, Compared> {
-        self.replication().compared(now)
-    }
-
-    /// Returns the anti-entropy counters.
-    #[must_use]
-    pub(crate) fn comparison_stats(&self) -> Stats {
-        self.replication().comparison_stats()
     }
 
     /// Starts a full anti-entropy round with all peers.
@@ -269,49 +142,27 @@ impl Core {
         self.with_replication(|it, _| drop(it.repair(now, now.as_nanos())));
     }
 
-    /// Returns the state of this core's replicas.
-    #[must_use]
-    pub(crate) fn replica_state(&self) -> ReplicaState {
-        self.replication().replica_state()
-    }
-
     /// Returns `true` if no requests or replies are pending.
-    #[must_use]
     pub(crate) fn is_settled(&self) -> bool {
         self.core.is_settled()
     }
 
-    /// Returns the number of commands forwarded to other nodes.
-    #[must_use]
-    pub(crate) fn forwarded_count(&self) -> u64 {
-        self.replication().forwarded_count()
-    }
-
     /// Returns the number of per-key promises that this core's replicas hold.
-    #[must_use]
     pub(crate) fn promise_count(&self) -> usize {
         self.core.shards.iter().map(Shard::promise_count).sum()
     }
 
     /// Returns the number of messages waiting for a store and of replies waiting for a WAL.
-    #[must_use]
     pub(crate) fn held_counts(&self) -> (usize, usize) {
         let counts = self.core.shards.iter().map(Shard::held_counts);
         counts.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1))
     }
 
-    /// Returns the latest version of each shard.
     pub(crate) fn latest(&self) -> impl Iterator<Item = (u16, Version)> {
         self.core.shards.iter().map(|shard| (shard.index(), shard.resume_after()))
     }
 
-    /// Returns the versions up to which a peer's shards are durable, as last reported to this core.
-    pub(crate) fn marks_of(&self, peer: NodeId) -> impl Iterator<Item = (u16, Version)> {
-        self.replication().marks_of(peer)
-    }
-
     /// Returns `true` if any shard's WAL has failed.
-    #[must_use]
     pub(crate) fn has_failed(&self) -> bool {
         self.core.shards.iter().any(Shard::has_failed)
     }
@@ -331,8 +182,6 @@ impl Core {
         self.core.pass(cut);
     }
 
-    /// Returns `true` if this core owns the token.
-    #[must_use]
     pub(crate) fn owns(&self, token: Token) -> bool {
         self.core.shards.owns(token)
     }
@@ -344,10 +193,6 @@ impl Core {
 
     /// Starts a single-key request from a client of this core. The key may belong to another core.
     /// Returns `false` if there is no capacity for the request.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the command is not a single-key command.
     #[must_use]
     pub(crate) fn request(&mut self, tag: u64, args: &[&[u8]], level: Level) -> bool {
         let command = command_of(args[0], || Some(args[1])).expect("the command is known");
@@ -364,15 +209,10 @@ impl Core {
         };
         let has_capacity = self.core.has_capacity_for(self.core.shards.core_of(token));
         if has_capacity {
-            assert!(
-                self.core.run(header, args, ReplyTo::Client(reply_slot), &mut Vec::new()).is_none()
-            );
+            let inline = self.core.run(header, args, ReplyTo::Client(reply_slot), &mut Vec::new());
+            assert!(inline.is_none(), "a replicated request never completes inline");
         }
         has_capacity
-    }
-
-    pub(crate) fn cluster_state(&self) -> Option<&ClusterState> {
-        self.core.replication.as_ref()?.state()
     }
 
     /// Starts an API call for a key that this core owns.
@@ -394,33 +234,28 @@ impl Core {
 
     /// Posts messages to other cores. `post` hands a message back if the mailbox is full. Returns
     /// `true` if that happened.
-    pub(crate) fn post(&mut self, mut post: impl FnMut(usize, Mail) -> Result<(), Mail>) -> bool {
-        self.core.post(|core, mail| post(core, Mail(mail)).err().map(|mail| mail.0))
+    pub(crate) fn post(&mut self, post: impl FnMut(usize, Mail) -> Option<Mail>) -> bool {
+        self.core.post(post)
     }
 
     /// Handles a message from another core.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the simulator does not support this kind of message.
     pub(crate) fn take(&mut self, now: Now, mail: Mail) {
-        match mail.0 {
-            core_forwarding::Mail::RequestBatch(mut batch) => {
+        match mail {
+            Mail::RequestBatch(mut batch) => {
                 while batch.count() > 0 {
                     self.core.serve(&mut batch);
                 }
             }
-            core_forwarding::Mail::ReplyBatch(batch) => {
+            Mail::ReplyBatch(batch) => {
                 for (reply_slot, part, bytes) in self.core.take_replies(&batch) {
                     self.effects.push_back(replied(reply_slot, part, bytes.to_vec()));
                 }
             }
-            core_forwarding::Mail::Steps(steps) => self.core.take_steps(steps),
+            Mail::Steps(steps) => self.core.take_steps(steps),
         }
         self.run_machine_iteration(now);
     }
 
-    /// Sets the state of the cluster.
     pub(crate) fn on_state(&mut self, now: Now, state: ClusterState) {
         self.with_replication(|it, shards| it.on_state(now, shards, state));
         self.drain();
@@ -445,59 +280,34 @@ impl Core {
     }
 
     /// Handles a frame of messages. `remote` is the sender's wall clock time.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`DecodeError`] if the frame is malformed.
     pub(crate) fn on_messages(
         &mut self,
         now: Now,
-        (from, link, remote): (NodeId, u32, WallTime),
+        from: NodeId,
+        link: LinkId,
+        remote: WallTime,
         body: &[u8],
-    ) -> Result<(), DecodeError> {
+    ) {
         self.with_replication(|it, _| it.on_heard(now, from, remote));
-        let result = self
-            .with_replication(|it, shards| it.on_messages(now, shards, from, LinkId(link), body));
+        self.with_replication(|it, shards| it.on_messages(now, shards, from, link, body))
+            .expect("delivered messages are intact");
         self.drain();
-        result.map(drop)
     }
 
     /// Handles commands forwarded by another node.
-    ///
-    /// # Errors
-    ///
-    /// Returns a description of the problem if the commands are malformed.
-    pub(crate) fn on_commands(
-        &mut self,
-        now: Now,
-        link: u32,
-        body: &[u8],
-    ) -> Result<(), &'static str> {
-        let result =
-            self.with_replication(|it, shards| it.on_commands(now, shards, LinkId(link), body));
+    pub(crate) fn on_commands(&mut self, now: Now, link: LinkId, body: &[u8]) {
+        self.with_replication(|it, shards| it.on_commands(now, shards, link, body))
+            .expect("delivered commands are intact");
         self.drain();
-        result.map(drop)
     }
 
-    /// Handles replies to forwarded commands.
-    ///
-    /// # Errors
-    ///
-    /// Returns a description of the problem if the replies are malformed.
-    pub(crate) fn on_command_replies(
-        &mut self,
-        now: Now,
-        from: NodeId,
-        body: &[u8],
-    ) -> Result<(), &'static str> {
-        let result =
-            self.with_replication(|it, shards| it.on_command_replies(now, shards, from, body));
+    pub(crate) fn on_command_replies(&mut self, now: Now, from: NodeId, body: &[u8]) {
+        self.with_replication(|it, shards| it.on_command_replies(now, shards, from, body))
+            .expect("delivered replies are intact");
         self.drain();
-        result.map(drop)
     }
 
     /// Returns the number of tombstones in the stores, including expired records.
-    #[must_use]
     pub(crate) fn tombstone_count(&self) -> u64 {
         self.core.shards.iter().map(|shard| shard.stats().tombstone_count).sum()
     }
@@ -524,12 +334,10 @@ impl Core {
 
     /// Returns when to call [`Core::run_iteration`] if no event arrives first. Disk deadlines are
     /// not included.
-    #[must_use]
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.core.poll_timeout()
     }
 
-    /// Returns the next action for the driver.
     pub(crate) fn poll_effect(&mut self) -> Option<Effect> {
         self.effects.pop_front()
     }
@@ -544,34 +352,11 @@ impl Core {
 
     fn drain(&mut self) {
         while let Some(output) = self.core.poll_output() {
-            let output = match output {
-                CoreOutput::Cluster(output) => output,
-                CoreOutput::ReplyPart(reply_slot, part, bytes) => {
-                    self.effects.push_back(replied(reply_slot, part, bytes));
-                    continue;
-                }
-                _ => unreachable!("replicated keys change one by one"),
-            };
-            let effect = match output {
-                ReplicationOutput::PeerRequest { to, ask, mutation } => {
-                    Effect::PeerRequest { to: peer(to), ask, mutation }
-                }
-                ReplicationOutput::Response { link, reply, record } => {
-                    Effect::Response { link: link.0, reply, record }
-                }
-                ReplicationOutput::Command { to, id, entry } => {
-                    Effect::Command { to: peer(to), id, entry }
-                }
-                ReplicationOutput::CommandReply { link, entry } => {
-                    Effect::CommandReply { link: link.0, entry }
-                }
-                ReplicationOutput::CaughtUp { .. } => Effect::CaughtUp,
-                ReplicationOutput::Filled(filled) => Effect::Filled(filled),
-                ReplicationOutput::Settled(settled) => Effect::Settled(settled),
-                ReplicationOutput::DataLossSuspected(store) => Effect::DataLossSuspected(store),
-                ReplicationOutput::Traced(_) => continue,
-            };
-            self.effects.push_back(effect);
+            self.effects.push_back(match output {
+                CoreOutput::Cluster(output) => Effect::Replication(output),
+                CoreOutput::ReplyPart(reply_slot, part, bytes) => replied(reply_slot, part, bytes),
+                _ => unreachable!("a cluster runs only single-key requests"),
+            });
         }
         let mut completions = self.completions.lock().unwrap_or_else(PoisonError::into_inner);
         let completions = completions.drain(..).map(|(tag, result)| Effect::Called { tag, result });
@@ -590,11 +375,6 @@ fn replied(reply_slot: ReplySlot, part: ReplyPart, bytes: Vec<u8>) -> Effect {
     Effect::Replied { tag: reply_slot.sequence, reply }
 }
 
-fn peer(place: Place) -> Peer {
-    let Place { node, address, shard } = place;
-    Peer { node, address, shard }
-}
-
 /// An API call as a job that runs on its shard.
 struct SimulatedCall {
     tag: u64,
@@ -611,8 +391,7 @@ impl Job for SimulatedCall {
     fn access(&self) -> Access {
         match self.call {
             Call::Get => Access::Read,
-            Call::Set { .. } => Access::Write,
-            Call::Delete => Access::Write,
+            Call::Set { .. } | Call::Delete => Access::Write,
         }
     }
 
@@ -637,7 +416,7 @@ impl Job for SimulatedCall {
         self.found = Some(match &self.call {
             Call::Get => {
                 let found = shard.read_any(shard.key(&self.key));
-                found.map(|it| it.map(|it| logical_value(it.value_type, it.value)))
+                found.map(|record| record.map(|it| logical_value(it.value_type, it.value)))
             }
             Call::Set { value, expires_at } => {
                 let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
@@ -672,10 +451,4 @@ impl Job for SimulatedCall {
         });
         completions.lock().unwrap_or_else(PoisonError::into_inner).push_back((tag, result));
     }
-}
-
-/// Returns the token range of a shard.
-#[must_use]
-pub(crate) fn range_of(shard: u16, shard_count: u16) -> ShardRange {
-    ShardRange::new(shard, shard_count)
 }

@@ -22,8 +22,6 @@
 //! An operation that completes with `:fail` has no effect and never will. The outcome of `:info` is
 //! unknown.
 
-use std::fmt::Write as _;
-
 use gridkv_cluster::quorum::Level;
 
 use super::history::{Class, Kind, OldValue, OpOutcome, Operation, number};
@@ -49,7 +47,6 @@ impl World {
     }
 }
 
-/// Formats the history of one key.
 fn text(operations: &[&Operation]) -> String {
     let mut lines = Vec::new();
     // An operation that never returns blocks its process forever, so each operation gets its own
@@ -74,10 +71,7 @@ fn text(operations: &[&Operation]) -> String {
         }
     }
     lines.sort();
-    lines.into_iter().fold(String::new(), |mut text, (_, line)| {
-        writeln!(text, "{line}").expect("writing to a String cannot fail");
-        text
-    })
+    lines.into_iter().map(|(_, line)| line + "\n").collect()
 }
 
 const fn name_of(kind: Kind) -> &'static str {

@@ -30,7 +30,6 @@ pub(super) struct Frame {
     pub(super) commands: Vec<u8>,
 }
 
-/// An effect for the world to execute.
 #[derive(Debug)]
 pub(super) enum Effect {
     Datagram {

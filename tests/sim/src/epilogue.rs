@@ -27,7 +27,7 @@ impl World {
         if !self.options.has_epilogue {
             return;
         }
-        self.report.count("afterlives");
+        self.report.count("epilogues");
         let original = self.options.replica_count;
         let node = self.injector.rng.usize(..self.options.node_count);
         let copy = self.copy_of(node).filter(|_| self.may_lose_data(node));
@@ -39,7 +39,7 @@ impl World {
         for key in keys.collect::<Vec<_>>() {
             let uses_consensus = self.clients.classes[key].uses_consensus();
             let level = if uses_consensus { Level::Linearizable } else { Level::Quorum };
-            self.attempt((&members, ATTEMPT_COUNT_MAX), key, Kind::Delete, level);
+            self.attempt(&members, ATTEMPT_COUNT_MAX, key, Kind::Delete, level);
         }
         properties::tombstones_are_collected(self);
         let can_add_replica = usize::from(original) < self.options.node_count;
@@ -57,7 +57,7 @@ impl World {
         self.heal();
         self.back_up();
         for node in 0..self.options.node_count {
-            self.stop(node, true);
+            self.crash_machine(node);
             self.schedule_start(node, 500);
         }
         self.heal();
@@ -72,7 +72,7 @@ impl World {
         };
         let end = self.now + MIGRATION_TIMEOUT;
         while !is_done(self) {
-            assert!(self.now < end, "slots do not get {count} replicas: {:?}", self.epochs());
+            assert!(self.now < end, "migration to {count} replicas timed out: {:?}", self.epochs());
             self.request_change(Change::Replicas(count, 0), None);
             self.run_until(Duration::from_secs(2), is_done);
         }

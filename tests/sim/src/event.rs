@@ -1,9 +1,7 @@
 //! Events in the simulated world.
 
-use gridkv_cluster::Instant;
-
 use super::injector::{Fault, Heal};
-use super::process::Port;
+use super::network::ConnectionId;
 
 /// A consensus message, or a state exchange of the membership protocol.
 #[derive(Debug)]
@@ -30,21 +28,18 @@ pub(super) enum Event {
     },
     /// Delivers the frames that have arrived on a lane of a connection.
     Lane {
-        initiator: Port,
-        acceptor: Port,
+        conn: ConnectionId,
         lane: usize,
         generation: u64,
     },
     /// A node detects that its connection is broken.
     Lost {
-        initiator: Port,
-        acceptor: Port,
+        conn: ConnectionId,
         generation: u64,
     },
     /// A node tries to reconnect.
     Connect {
-        initiator: Port,
-        acceptor: Port,
+        conn: ConnectionId,
         generation: u64,
     },
     /// A node has finished persisting its membership state.
@@ -78,40 +73,15 @@ impl Event {
     /// Returns the node that the event is addressed to.
     pub(super) fn node(&self) -> Option<usize> {
         match *self {
-            Self::Wake { node } | Self::Persisted { node, .. } => Some(node),
-            Self::Datagram { to, .. } | Self::Control { to, .. } => Some(to),
-            Self::Lane { initiator, acceptor, lane, .. } => {
-                Some(if lane == 0 { acceptor.0 } else { initiator.0 })
+            Self::Wake { node } | Self::Persisted { node, .. } | Self::WriteLate(node) => {
+                Some(node)
             }
-            Self::Lost { initiator, .. } | Self::Connect { initiator, .. } => Some(initiator.0),
-            Self::WriteLate(node) => Some(node),
+            Self::Datagram { to, .. } | Self::Control { to, .. } => Some(to),
+            Self::Lane { conn, lane, .. } => Some(conn.direction(lane).1),
+            Self::Lost { conn, .. } | Self::Connect { conn, .. } => Some(conn.initiator.node),
             Self::Client(_) | Self::Start(_) | Self::Resume(_) | Self::ReadAtExpiry(_) => None,
             Self::ReadAtHolders(_) => None,
             Self::Fault(_) | Self::Heal(_) | Self::Operator | Self::Backup | Self::Scan => None,
         }
-    }
-}
-
-/// A scheduled event, ordered by time and then by sequence number.
-pub(super) struct Scheduled {
-    pub(super) at: Instant,
-    pub(super) number: u64,
-    pub(super) event: Event,
-}
-
-impl PartialEq for Scheduled {
-    fn eq(&self, other: &Self) -> bool {
-        (self.at, self.number) == (other.at, other.number)
-    }
-}
-impl Eq for Scheduled {}
-impl PartialOrd for Scheduled {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-impl Ord for Scheduled {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        (self.at, self.number).cmp(&(other.at, other.number))
     }
 }

@@ -23,7 +23,7 @@ pub(super) enum Class {
     Mixed,
     /// Writes at level linearizable, and reads at any level.
     Register,
-    /// Increments, and reads at level linearizable. Odd-numbered keys are hashes: see [`logical_value`].
+    /// Increments and linearizable reads. Odd-numbered keys are hashes: see [`logical_value`].
     Counter,
 }
 
@@ -111,7 +111,6 @@ pub(super) fn wall_at(time: Instant) -> WallTime {
     WallTime::from_millis(WALL_START) + time.saturating_since(Instant::ZERO)
 }
 
-/// Abbreviates a value for display.
 pub(super) fn text(value: &[u8]) -> String {
     String::from_utf8_lossy(&value[..value.len().min(40)]).replace("xxxx", "")
 }
@@ -121,18 +120,15 @@ impl fmt::Debug for Operation {
         let micros = |at: Instant| at.as_nanos() / 1_000 % 1_000_000_000;
         let Self { client, node, key, kind, level, invoked, completed, before, outcome, .. } = self;
         let completed = completed.map(micros);
-        write!(
-            f,
-            "client {client} at n{node}, key-{key} {kind:?} {level:?} {}",
-            text(&self.value)
-        )?;
+        let value = text(&self.value);
+        write!(f, "client {client} at n{node}, key-{key} {kind:?} {level:?} {value}")?;
         if let Some(expires_at) = self.expires_at {
-            write!(f, ", until {expires_at}")?;
+            write!(f, ", expires {expires_at}")?;
         }
         write!(f, ", from {} us to {completed:?}", micros(*invoked))?;
         if let Some(before) = before {
             let exactly = before.exactly().map(|it| it.as_deref().map(text));
-            write!(f, ", made of {exactly:?} {:?}", exactly.is_none().then_some(before))?;
+            write!(f, ", old value {exactly:?} {:?}", exactly.is_none().then_some(before))?;
         }
         match outcome {
             OpOutcome::Found(Some((version, value))) => {
@@ -144,7 +140,7 @@ impl fmt::Debug for Operation {
     }
 }
 
-// A client operation in the history, with its outcome.
+/// A client operation in the history, with its outcome.
 #[derive(Clone)]
 pub(super) struct Operation {
     pub(super) client: usize,
@@ -242,8 +238,7 @@ impl Operation {
             (Kind::SetIfAbsent | Kind::CompareAndSet, _) => {
                 vec![b"SET", key, &self.value, b"NX", b"GET"]
             }
-            (Kind::Read | Kind::Write | Kind::Delete, _) => unreachable!("these are calls"),
-            (Kind::Flush, _) => unreachable!("it is about all keys"),
+            (kind, _) => unreachable!("{kind:?} is not a read-modify-write"),
         };
         let mut args: Vec<Vec<u8>> = args.into_iter().map(<[u8]>::to_vec).collect();
         if let Some(expires_at) = self.expires_at {
@@ -301,15 +296,11 @@ pub(super) fn logical_value(value_type: ValueType, value: &[u8]) -> Vec<u8> {
     if value_type == ValueType::String {
         return value.to_vec();
     }
-    Fields::of(value)
-        .live(WallTime::EPOCH)
-        .map(|it| number(it.value))
-        .sum::<u64>()
-        .to_string()
-        .into_bytes()
+    let sum: u64 = Fields::of(value).live(WallTime::EPOCH).map(|it| number(it.value)).sum();
+    sum.to_string().into_bytes()
 }
 
-/// Parses the value of a counter.
+/// Parses a counter. Garbage becomes a value that no run can reach, so that the checks fail.
 pub(super) fn number(text: &[u8]) -> u64 {
     std::str::from_utf8(text).ok().and_then(|text| text.parse().ok()).unwrap_or(u64::MAX / 2)
 }
@@ -332,7 +323,7 @@ impl History {
             return None;
         }
         let operation = &mut self.operations[index];
-        assert_eq!(operation.outcome, OpOutcome::None, "an operation ends once");
+        assert_eq!(operation.outcome, OpOutcome::None, "an operation completes only once");
         operation.completed = Some(at);
         match end {
             End::Called(Ok(Called::Found(version, value))) => {
@@ -356,11 +347,10 @@ impl History {
                 };
             }
             End::Replied(Ok(reply)) => operation.on_reply(&reply),
-            End::Replied(Err(text)) => {
-                let is_unknown = text.starts_with("UNKNOWN");
-                operation.outcome =
-                    if is_unknown { OpOutcome::Unknown } else { OpOutcome::NotApplied };
+            End::Replied(Err(text)) if text.starts_with("UNKNOWN") => {
+                operation.outcome = OpOutcome::Unknown
             }
+            End::Replied(Err(_)) => operation.outcome = OpOutcome::NotApplied,
         }
         Some(index)
     }

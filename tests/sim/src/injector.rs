@@ -7,8 +7,9 @@ use gridkv_cluster::Instant;
 use gridkv_storage::disk::Faults as DiskFaults;
 
 use super::event::Event;
+use super::network::ConnectionId;
 use super::options::{Faults, MeanInterval, Options};
-use super::process::Port;
+use super::process::Process;
 use super::roll_back::Copy;
 use super::stream::stream;
 use super::world::World;
@@ -17,7 +18,8 @@ use super::world::World;
 /// loss.
 const FAILED_WAL_TIMEOUT: Duration = Duration::from_secs(45);
 
-// A kind of fault. `Faults` describes each of them.
+/// A kind of fault; [`Faults`] describes each. A variant's name seeds its random stream, so
+/// renaming one changes the events of every seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fault {
     Crash,
@@ -97,9 +99,9 @@ impl Fault {
 pub(super) enum Heal {
     Cuts(Vec<(usize, usize)>),
     /// Data on a connection went unacknowledged for so long that the kernel drops the connection.
-    UserTimeout((Port, Port), u64),
+    UserTimeout(ConnectionId, u64),
     /// Both ends of a connection detect that one direction was dead.
-    HalfOpen((Port, Port), u64),
+    HalfOpen(ConnectionId, u64),
     Stall(usize),
     Deaf(usize),
     Clock(usize),
@@ -153,7 +155,6 @@ impl FaultInjector {
         self.is_on
     }
 
-    /// Suspends new faults until `at`.
     pub(super) const fn suspend_until(&mut self, at: Instant) {
         self.suspended_until = at;
     }
@@ -177,7 +178,6 @@ impl FaultInjector {
 }
 
 impl World {
-    /// Starts fault injection.
     pub(super) fn start_faults(&mut self) {
         self.injector.is_on = true;
         self.network.set_calm(false);
@@ -206,8 +206,7 @@ impl World {
         let is_injected = self.inject(fault);
         std::mem::swap(&mut self.injector.rng, &mut self.injector.rngs[fault as usize]);
         if is_injected {
-            let counter = format!("faults: {fault:?}");
-            self.report.count(&counter);
+            self.report.count(&format!("faults: {fault:?}"));
         }
     }
 
@@ -225,7 +224,7 @@ impl World {
                 if self.nodes[node].has_failed_wal || !self.may_stop(node) {
                     return false;
                 }
-                self.stop(node, false);
+                self.kill_process(node);
                 self.schedule_start(node, 60);
             }
             Fault::Pause if is_up && !self.nodes[node].is_paused => {
@@ -253,8 +252,7 @@ impl World {
             Fault::Flush if is_up && !self.nodes[node].is_paused => {
                 self.delay_flush_on_peer(node);
                 let now = self.node_now(node);
-                let process = self.nodes[node].process.as_mut().expect("the node is running");
-                process.flush(now);
+                self.process_mut(node).flush(now);
                 self.run_iteration(node);
             }
             Fault::Change => return self.change_members(node),
@@ -278,7 +276,7 @@ impl World {
             self.network.deaf[other] += 1;
             let time = Duration::from_millis(300) + self.injector.up_to(2_000);
             self.after(time, Event::Heal(Heal::Deaf(other)));
-            self.report.count("flushes that one node hears of late");
+            self.report.count("flushes delayed on one node");
         }
     }
 
@@ -313,7 +311,7 @@ impl World {
         if !self.injector.is_on || rng.u8(..100) >= self.options.persist_slow_percent {
             return quick;
         }
-        self.report.count("keeps that take long");
+        self.report.count("slow membership writes");
         quick + Duration::from_millis(rng.u64(1..1_500))
     }
 
@@ -326,7 +324,6 @@ impl World {
     }
 
     pub(super) fn schedule_start(&mut self, node: usize, max_ms: u64) {
-        self.nodes[node].is_starting = true;
         let time = self.injector.up_to(max_ms);
         self.after(time, Event::Start(node));
     }
@@ -355,7 +352,7 @@ impl World {
         for (from, to) in &cuts {
             self.network.cut(self.now, *from, *to);
             if breaks {
-                self.break_links((*from, *to), Duration::from_secs(3));
+                self.break_links(*from, *to, Duration::from_secs(3));
             }
         }
         self.trace.log(self.now, || format!("cut: {cuts:?}"));
@@ -391,25 +388,24 @@ impl World {
     fn reset(&mut self, node: usize) {
         let other = self.injector.rng.usize(..self.options.node_count);
         if other != node {
-            self.break_links((node, other), Duration::from_millis(200));
+            self.break_links(node, other, Duration::from_millis(200));
         }
     }
 
     /// Makes one of a node's connections half-open by dropping all frames in one direction.
     fn make_half_open(&mut self, node: usize) -> bool {
-        let is_outgoing = |ends: &&(Port, Port)| ends.0.0 == node && ends.1.0 != node;
-        let links: Vec<_> = self.network.links.keys().filter(is_outgoing).copied().collect();
+        let links = self.network.connections(|from, to| from == node && to != node);
         if links.is_empty() {
             return false;
         }
         let rng = &mut self.injector.rng;
-        let (ends, lane) = (links[rng.usize(..links.len())], rng.usize(..2));
-        let link = self.network.links.get_mut(&ends).expect("the link exists");
+        let (conn, lane) = (links[rng.usize(..links.len())], rng.usize(..2));
+        let link = self.network.links.get_mut(&conn).expect("the link exists");
         link.lanes[lane].is_muted = true;
         let generation = link.generation;
         // The fault lasts at most as long as the kernel waits for an acknowledgement.
         let time = self.injector.up_to(3_000);
-        self.after(time, Event::Heal(Heal::HalfOpen(ends, generation)));
+        self.after(time, Event::Heal(Heal::HalfOpen(conn, generation)));
         true
     }
 
@@ -419,13 +415,9 @@ impl World {
         if self.injector.rng.bool() {
             return node;
         }
-        let lagging = |(_, process): (usize, &super::process::Process)| {
-            process.lags().map(|(peer, _)| peer).collect::<Vec<_>>()
-        };
-        let lagging: Vec<_> = self.running().flat_map(lagging).collect();
-        let is_lagging = |process: &super::process::Process| {
-            process.own().is_some_and(|own| lagging.contains(&own))
-        };
+        let lags = self.running().flat_map(|(_, process)| process.lags());
+        let lagging: Vec<_> = lags.map(|(peer, _)| peer).collect();
+        let is_lagging = |process: &Process| process.own().is_some_and(|id| lagging.contains(&id));
         let found = self.running().find(|(_, process)| is_lagging(process)).map(|(node, _)| node);
         if found.is_some() {
             self.report.count("restarts during catch-up");
@@ -434,19 +426,22 @@ impl World {
     }
 
     /// Breaks all connections from one node to another.
-    pub(super) fn break_links(&mut self, (from, to): (usize, usize), detection_max: Duration) {
-        let is_between = |ends: &&(Port, Port)| ends.0.0 == from && ends.1.0 == to;
-        let links: Vec<_> = self.network.links.keys().filter(is_between).copied().collect();
-        for ends in links {
-            self.break_link(ends, detection_max);
+    pub(super) fn break_links(&mut self, from: usize, to: usize, detection_max: Duration) {
+        for conn in
+            self.network.connections(|initiator, acceptor| initiator == from && acceptor == to)
+        {
+            self.break_link(conn, detection_max);
         }
     }
 
+    /// Each clock stays within a third of the maximum drift, so any two differ by less than it.
+    fn clock_offset_max_ms(&self) -> i64 {
+        self.options.drift_max.as_millis() as i64 / 3
+    }
+
     fn jump(&mut self, node: usize) {
-        // Each clock stays within a third of the maximum drift, so any two clocks differ by less
-        // than it.
-        let third = i64::try_from(self.options.drift_max.as_millis() / 3).expect("it is short");
-        self.nodes[node].clock_ms = self.injector.rng.i64(-third..=third);
+        let max = self.clock_offset_max_ms();
+        self.nodes[node].clock_ms = self.injector.rng.i64(-max..=max);
     }
 
     /// Offsets a clock by up to an hour for a few seconds. Returns `false` if too many clocks are
@@ -487,10 +482,11 @@ impl World {
 
     /// Schedules a machine restart for a node whose WAL has failed.
     pub(super) fn on_wal_failure(&mut self, node: usize) {
-        self.report.count("logs that have failed");
+        self.report.count("WAL failures");
         let time = self.injector.up_to(4_000);
         let run = self.nodes[node].run;
-        (self.nodes[node].has_failed_wal, self.nodes[node].wal_failed_at) = (true, self.now);
+        self.nodes[node].has_failed_wal = true;
+        self.nodes[node].wal_failed_at = self.now;
         self.after(time, Event::Heal(Heal::FailedWal(node, run)));
     }
 
@@ -498,14 +494,14 @@ impl World {
         match repair {
             // All partitions were already healed when fault injection stopped.
             Heal::Cuts(_) | Heal::Missed { .. } if !self.injector.is_on => {}
-            Heal::UserTimeout(ends, generation) => self.time_out_link(ends, generation),
+            Heal::UserTimeout(conn, generation) => self.time_out_link(conn, generation),
             Heal::Cuts(cuts) => self.repair_cuts(&cuts),
             Heal::Missed { node, peer, cuts } => {
-                self.lose_store_after_missed_writes((node, peer), &cuts);
+                self.lose_store_after_missed_writes(node, peer, &cuts);
             }
-            Heal::HalfOpen(ends, generation) => {
-                if self.network.links[&ends].generation == generation {
-                    self.break_link(ends, Duration::from_millis(100));
+            Heal::HalfOpen(conn, generation) => {
+                if self.network.links[&conn].generation == generation {
+                    self.break_link(conn, Duration::from_millis(100));
                 }
             }
             Heal::Stall(node) => self.network.stalls[node] = Duration::ZERO,
@@ -517,22 +513,21 @@ impl World {
             Heal::Clock(node) if self.injector.is_on => self.jump(node),
             Heal::Clock(..) => {}
             Heal::RollBack(copy) => self.roll_back(copy),
-            Heal::Disk(node) => {
-                self.nodes[node].clear_disk_faults();
-            }
+            Heal::Disk(node) => self.nodes[node].clear_disk_faults(),
+            // The node has restarted in the meantime.
+            Heal::FailedWal(node, run) if self.nodes[node].run != run => {}
             Heal::FailedWal(node, run) => {
                 // Avoid a deadlock: the restart waits for a departure, which in turn waits for this
                 // node's WAL (seed 0xab64b).
                 let is_overdue = self.now > self.nodes[node].wal_failed_at + FAILED_WAL_TIMEOUT;
-                let is_forced =
-                    self.nodes[node].run == run && is_overdue && self.departure.is_some();
+                let is_forced = is_overdue && self.departure.is_some();
                 self.options.is_within_tolerance &= !is_forced || self.may_stop(node);
-                if self.nodes[node].run == run && !is_forced && !self.may_stop(node) {
+                if !is_forced && !self.may_stop(node) {
                     let time = Duration::from_millis(500);
                     self.after(time, Event::Heal(Heal::FailedWal(node, run)));
-                } else if self.nodes[node].run == run && self.nodes[node].process.is_some() {
+                } else if self.nodes[node].process.is_some() {
                     self.nodes[node].clear_disk_faults();
-                    self.stop(node, true);
+                    self.crash_machine(node);
                     self.schedule_start(node, 500);
                 }
             }
@@ -545,18 +540,18 @@ impl World {
         self.network.set_calm(true);
         self.resume_delivery();
         (0..self.options.node_count).for_each(|node| self.repair(node));
-        self.trace.log(self.now, || "calm".to_owned());
+        self.trace.log(self.now, || "faults stop".to_owned());
     }
 
     /// Corrects a node's clock, clears its disk faults, and ensures that it is running or about to
     /// start.
     pub(super) fn repair(&mut self, node: usize) {
-        let third = i64::try_from(self.options.drift_max.as_millis() / 3).expect("it is short");
-        let it = &mut self.nodes[node];
-        it.clock_ppm = 0;
-        it.clock_ms = it.clock_ms.clamp(-third, third);
-        it.clear_disk_faults();
-        if it.process.is_none() {
+        let max = self.clock_offset_max_ms();
+        let host = &mut self.nodes[node];
+        host.clock_ppm = 0;
+        host.clock_ms = host.clock_ms.clamp(-max, max);
+        host.clear_disk_faults();
+        if host.process.is_none() {
             let time = self.injector.up_to(500);
             self.after(time, Event::Start(node));
         }

@@ -20,12 +20,12 @@
 //! | `mail` | messages between the cores of a node |
 //! | `store` | the stores of a node's shards |
 //! | `network` | the network between nodes |
-//! | `injector`, `moments` | random faults, and faults timed for the worst moment |
+//! | `injector`, `timed_faults` | random faults, and faults timed for the worst moment |
 //! | `backup` | cluster-wide backups |
 //! | [`scale`] | the overhead of large clusters |
 //! | `loss_tracker` | tracks data loss and limits simultaneous losses |
 //! | `majority` | checks that a majority makes progress without the other nodes |
-//! | `changes` | membership changes |
+//! | `membership` | membership changes |
 //! | `cuts` | tests of specific network partitions |
 //! | `clients`, `history` | client operations and their results |
 //! | `linear` | the linearizability checker |
@@ -97,10 +97,6 @@ pub fn eprint_line(line: &str) {
 }
 
 /// Parses a decimal (`42`) or hexadecimal (`0x2a`) seed.
-///
-/// # Errors
-///
-/// Returns an error if the text is not a number.
 pub fn parse_seed(text: &str) -> Result<u64, ParseIntError> {
     text.strip_prefix("0x").map_or_else(|| text.parse(), |digits| u64::from_str_radix(digits, 16))
 }
@@ -125,20 +121,12 @@ pub struct Failure {
 
 /// Runs one seed. On failure, prints the options of the smallest run that fails in the same way and
 /// the command that reproduces it, and keeps that run's event log.
-///
-/// # Errors
-///
-/// Returns a [`Failure`] if a property is violated.
 pub fn run(seed: u64) -> Result<RunSummary, Failure> {
     run_reduced(seed, &Reduction::default())
 }
 
 /// Runs a seed and returns the name and EDN history of each key that was only written at level
-/// linearizable. See `sim/src/edn.rs` for the format.
-///
-/// # Panics
-///
-/// Panics if a property is violated.
+/// linearizable. See `edn.rs` for the format. Panics if a property is violated.
 #[must_use]
 pub fn histories(seed: u64, reduction: &Reduction) -> Vec<(String, String)> {
     let mut world = World::new(reduction.options(seed), None);
@@ -147,24 +135,20 @@ pub fn histories(seed: u64, reduction: &Reduction) -> Vec<(String, String)> {
 }
 
 /// Like [`run`], but applies a reduction to the run.
-///
-/// # Errors
-///
-/// Returns a [`Failure`] if a property is violated.
 pub fn run_reduced(seed: u64, reduction: &Reduction) -> Result<RunSummary, Failure> {
     run_once(seed, reduction, None).map_err(|reason| {
         let rerun = |reduction: &Reduction| run_once(seed, reduction, None).err();
-        let minimal = shrink::shrink(seed, (reduction, &reason), rerun);
+        let minimal = shrink::shrink(seed, reduction, &reason, rerun);
         let log = log_path(seed);
         // Repeat the run with the event log enabled.
         let rerun = run_once(seed, &minimal, Some(log.clone()));
         let is_reproduced = rerun.is_err();
         eprint_line(&format!(
-            "seed {seed:#018x} failed: {reason}\n{:?}\nits events: {}{}\nThe same fails with less:\n    \
+            "seed {seed:#018x} failed: {reason}\n{:?}\nevent log: {}{}\nminimal reproduction:\n    \
              cargo run --release -p gridkv-sim -- --seed {seed:#x}{minimal}",
             minimal.options(seed),
             log.display(),
-            if is_reproduced { "" } else { " (and it did not fail when it was run again!)" },
+            if is_reproduced { "" } else { " (the rerun did not fail!)" },
         ));
         Failure { seed, reason }
     })
@@ -234,18 +218,11 @@ const REQUIRED_PROBES: &[&str] = &[
     "the holder of a lease is repaired",
 ];
 
-/// Checks that a batch of `seed_count` seeds covered enough events to be useful.
-///
-/// # Panics
-///
-/// Panics if any event occurred too rarely.
+/// Panics if a batch of `seed_count` seeds exercised any kind of event too rarely.
 pub fn assert_coverage(report: &Report, seed_count: u64) {
     let at_least = |counter: &str, amount: u64| {
         let sum = report.sum(counter);
-        assert!(
-            sum >= amount,
-            "{counter}: {sum} in {seed_count} runs, fewer than {amount}:\n{report}"
-        );
+        assert!(sum >= amount, "{counter}: {sum} < {amount} in {seed_count} runs:\n{report}");
     };
     at_least("operations", seed_count * 50);
     at_least("frames", seed_count * 200);

@@ -1,12 +1,11 @@
 //! Tracks the nodes that have lost data and have not yet recovered it from their peers.
 //!
 //! An acknowledged write survives as long as fewer replicas lose their stores simultaneously
-//! ([`LossTracker::max_simultaneous`]) than had to acknowledge it. Most runs stay within this limit: no
-//! fault may destroy more replicas than a quorum can tolerate ([`World::may_lose_data`]). In those runs,
-//! every majority write must exist at the end, no matter how often each individual node fails.
+//! ([`LossTracker::max_simultaneous`]) than had to acknowledge it. Most runs stay within this
+//! limit: no fault may destroy more replicas than a quorum tolerates ([`World::may_lose_data`]). In
+//! those runs, every majority write must exist at the end, however often each node fails.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use gridkv_cluster::quorum::ReplicaState;
 use gridkv_cluster::{Instant, NodeId};
@@ -65,9 +64,9 @@ impl LossTracker {
         self.losses.len()
     }
 
-    /// Returns the maximum number of machines on which members selected by `is_selected` were missing
-    /// data simultaneously, from `since` on. Two members on one machine count once: one replaces
-    /// the other, so they are never in the same replica set.
+    /// Returns the maximum number of machines whose selected members were missing data
+    /// simultaneously, from `since` on. Two members on one machine count once: one replaces the
+    /// other, so they are never in the same replica set.
     pub(super) fn max_simultaneous(
         &self,
         since: Instant,
@@ -92,11 +91,9 @@ impl World {
 
     /// Like `tolerated_losses`, but accounts for slots that do not yet have all of their replicas.
     fn current_tolerated_losses(&self) -> usize {
-        let topologies = self.running().filter_map(|(_, process)| process.topology());
-        let newest = topologies.max_by_key(|it| it.epoch);
-        let is_selected = newest.iter().flat_map(|it| it.slots.iter().map(|run| run.present.len()));
-        let present = is_selected.min().map_or(0, |count| count.saturating_sub(1) / 2);
-        present.min(self.tolerated_losses())
+        let Some(topology) = self.newest_topology() else { return 0 };
+        let replicas_min = topology.slots.iter().map(|run| run.present.len()).min().unwrap_or(0);
+        (replicas_min.saturating_sub(1) / 2).min(self.tolerated_losses())
     }
 
     /// Returns `true` if the node loses data when its process stops.
@@ -106,8 +103,8 @@ impl World {
 
     /// Returns `true` if a fault may destroy the node's data now.
     pub(super) fn may_lose_data(&self, node: usize) -> bool {
-        let it = &self.nodes[node];
-        let own = it.process.as_ref().and_then(|process| process.own()).or(it.own);
+        let host = &self.nodes[node];
+        let own = host.process.as_ref().and_then(|process| process.own()).or(host.own);
         let is_other = |(at, lost): &(usize, NodeId)| *at != node && Some(*lost) != own;
         let others =
             self.loss_tracker.open().filter(is_other).count() + self.other_failed_wal_count(node);
@@ -125,8 +122,8 @@ impl World {
             faults.sync_failure + faults.write_failure == 0.0
         };
         let has_failed_wal = |at: usize| {
-            let it = &self.nodes[at];
-            self.is_volatile(at) && (it.has_failed_wal || !it.disks.iter().all(is_healthy))
+            let host = &self.nodes[at];
+            self.is_volatile(at) && (host.has_failed_wal || !host.disks.iter().all(is_healthy))
         };
         let others = (0..self.nodes.len()).filter(|at| *at != node && has_failed_wal(*at));
         if has_failed_wal(node) { 0 } else { others.count() }
@@ -137,9 +134,7 @@ impl World {
     /// factor of 1, where every node has such slots and no write is guaranteed to survive a loss
     /// (seed 0x557506).
     fn is_only_replica(&self, own: NodeId) -> bool {
-        let topologies = self.running().filter_map(|(_, process)| process.topology());
-        let newest = topologies.max_by_key(|it| it.epoch);
-        let newest = newest.filter(|it| it.replica_count > 1);
+        let newest = self.newest_topology().filter(|it| it.replica_count > 1);
         newest.is_some_and(|it| it.slots.iter().any(|run| run.present[..] == [own.0]))
     }
 
@@ -153,8 +148,8 @@ impl World {
         if self.departure.is_some_and(|it| it.is_removed_alive(node)) {
             return;
         }
-        let it = &self.nodes[node];
-        let Some(process) = it.process.as_ref().filter(|_| !it.is_corrupted) else { return };
+        let host = &self.nodes[node];
+        let Some(process) = host.process.as_ref().filter(|_| !host.is_corrupted) else { return };
         let Some(own) = process.own().filter(|_| self.loss_tracker.is_open(node)) else { return };
         let is_recovering = process.topology().is_none_or(|it| it.recovering.contains(&own.0));
         if process.replica_state() == ReplicaState::Serving && !is_recovering {
@@ -163,11 +158,10 @@ impl World {
     }
 }
 
-/// Time limit for a majority to start serving all requests.
-pub(super) const MAJORITY_TIMEOUT: Duration = Duration::from_secs(20);
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

@@ -6,13 +6,13 @@ use std::time::Duration;
 use fastrand::Rng;
 use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Level;
-use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::state::Survey;
+use gridkv_cluster::state::{ClusterState, Survey};
 use gridkv_cluster::topology::collection::Settled;
 use gridkv_cluster::topology::consensus::ReplyTo;
 use gridkv_cluster::topology::slots::Filled;
+use gridkv_core::core_forwarding::Mail;
 
-use crate::driver::{Call, Mail};
+use crate::driver::Call;
 
 /// Options for messages between cores.
 #[derive(Clone, Copy, Debug)]
@@ -69,7 +69,7 @@ impl Inboxes {
     }
 
     /// Posts an item regardless of the inbox's capacity.
-    pub(super) fn post(&mut self, now: Instant, (from, to): (usize, usize), item: Item) {
+    pub(super) fn post(&mut self, now: Instant, from: usize, to: usize, item: Item) {
         let delay = self.options.delay_max * self.rng.u32(0..=1_000) / 1_000;
         let queue = &mut self.queues[to][from];
         let latest = queue.back().map_or(Instant::ZERO, |(at, _)| *at);
@@ -77,22 +77,23 @@ impl Inboxes {
     }
 
     pub(super) fn post_from_outside(&mut self, now: Instant, to: usize, item: Item) {
-        self.post(now, (self.queues.len(), to), item);
+        self.post(now, self.queues.len(), to, item);
     }
 
     /// Posts a batch, or returns it if the inbox is full.
     pub(super) fn try_post(
         &mut self,
         now: Instant,
-        ends: (usize, usize),
+        from: usize,
+        to: usize,
         mail: Mail,
-    ) -> Result<(), Mail> {
-        let waiting: usize = self.queues[ends.1].iter().map(VecDeque::len).sum();
+    ) -> Option<Mail> {
+        let waiting: usize = self.queues[to].iter().map(VecDeque::len).sum();
         if waiting >= self.options.capacity {
-            return Err(mail);
+            return Some(mail);
         }
-        self.post(now, ends, Item::Mail(mail));
-        Ok(())
+        self.post(now, from, to, Item::Mail(mail));
+        None
     }
 
     /// Returns the next item that has arrived, and its receiver.
@@ -103,10 +104,7 @@ impl Inboxes {
             };
             inbox.iter().enumerate().filter_map(front)
         });
-        let (at, to, from) = fronts.min()?;
-        if at > now {
-            return None;
-        }
+        let (_, to, from) = fronts.min().filter(|(at, ..)| *at <= now)?;
         let (_, item) = self.queues[to][from].pop_front().expect("the queue is not empty");
         Some((to, item))
     }

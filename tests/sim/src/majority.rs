@@ -6,16 +6,18 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use gridkv_cluster::quorum::{Level, ReplicaState};
+
 use super::changes::Departure;
 use super::history::Kind;
-use super::loss_tracker::MAJORITY_TIMEOUT;
 use super::world::World;
-use gridkv_cluster::quorum::Level;
 
 /// Maximum number of attempts for each operation.
 const ATTEMPT_COUNT_MAX: usize = 20;
 /// Time limit for nodes to find each other after a partition.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(90);
+/// Time limit for a majority to start serving all requests.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of keys to test.
 const KEY_COUNT_MAX: usize = 8;
 
@@ -38,42 +40,33 @@ impl World {
         // also discover peers through their connections.
         let sees_all = |world: &Self, node: usize| {
             let process = world.nodes[node].process.as_ref();
-            let sees =
-                |other: &usize| process.is_some_and(|it| it.sees(world.nodes[*other].id(*other)));
+            let sees = |other: &usize| process.is_some_and(|it| it.sees(world.member_id(*other)));
             chosen.iter().all(sees)
         };
         let all_connected = |world: &Self| chosen.iter().all(|node| sees_all(world, *node));
-        assert!(
-            self.run_until(DISCOVERY_TIMEOUT, all_connected),
-            "a majority does not meet: {chosen:?}"
-        );
+        assert!(self.run_until(DISCOVERY_TIMEOUT, all_connected), "not connected: {chosen:?}");
         let started = self.now;
         let serves = |world: &Self, node: usize| {
             let process = world.nodes[node].process.as_ref();
-            process.is_some_and(|it| {
-                it.own().is_some()
-                    && it.replica_state() == gridkv_cluster::quorum::ReplicaState::Serving
-            })
+            process
+                .is_some_and(|it| it.own().is_some() && it.replica_state() == ReplicaState::Serving)
         };
         let all_serving = |world: &Self| chosen.iter().all(|node| serves(world, *node));
-        assert!(
-            self.run_until(MAJORITY_TIMEOUT, all_serving),
-            "a majority does not serve: {chosen:?}"
-        );
+        assert!(self.run_until(MAJORITY_TIMEOUT, all_serving), "not serving: {chosen:?}");
         let keys = self.options.key_count.min(KEY_COUNT_MAX);
         for key in 0..keys {
             let is_linearizable = self.clients.classes[key].uses_consensus();
             let level = if is_linearizable { Level::Linearizable } else { Level::Quorum };
-            self.attempt((&chosen, ATTEMPT_COUNT_MAX), key, Kind::Read, level);
+            self.attempt(&chosen, ATTEMPT_COUNT_MAX, key, Kind::Read, level);
         }
         for key in self.options.key_count..self.options.key_count + 3 {
-            self.attempt((&chosen, ATTEMPT_COUNT_MAX), key, Kind::Write, Level::Quorum);
-            self.attempt((&chosen, ATTEMPT_COUNT_MAX), key, Kind::Append, Level::Linearizable);
+            self.attempt(&chosen, ATTEMPT_COUNT_MAX, key, Kind::Write, Level::Quorum);
+            self.attempt(&chosen, ATTEMPT_COUNT_MAX, key, Kind::Append, Level::Linearizable);
         }
         self.majority.clear();
         let elapsed = self.now.saturating_since(started);
-        self.report.count("majorities that were tried");
-        self.report.raise("most ms that a majority took", elapsed.as_millis() as u64);
+        self.report.count("majority tests");
+        self.report.raise("most ms for a majority test", elapsed.as_millis() as u64);
     }
 
     /// Chooses the nodes to exclude, at most as many as every slot can tolerate: those that have
@@ -86,9 +79,8 @@ impl World {
         if !options.is_within_tolerance || has_wild_jumps || spare == 0 {
             return None;
         }
-        let topologies = self.running().filter_map(|(_, process)| process.topology());
-        let newest = topologies.max_by_key(|it| it.epoch)?;
-        let is_member = |node: &usize| newest.member(self.nodes[*node].id(*node)).is_some();
+        let newest = self.newest_topology()?;
+        let is_member = |node: &usize| newest.member(self.member_id(*node)).is_some();
         let mut excluded: BTreeSet<usize> =
             self.loss_tracker.open().map(|(node, _)| node).collect();
         excluded.extend((0..options.node_count).filter(|node| !is_member(node)));
@@ -126,7 +118,7 @@ impl World {
             }
         }
         match mode {
-            0 if self.may_stop(node) => self.stop(node, false),
+            0 if self.may_stop(node) => self.kill_process(node),
             1 if self.nodes[node].process.is_some() => self.nodes[node].is_paused = true,
             _ => {}
         }

@@ -10,7 +10,7 @@ use gridkv_cluster::quorum::Level;
 
 use super::event::Event;
 use super::injector::Heal;
-use super::process::Port;
+use super::network::REPLIES;
 use super::world::World;
 
 /// Maximum number of power failures per run that target a superseded write.
@@ -20,9 +20,8 @@ impl World {
     /// Schedules a power failure after the node's next reply. The node is receiving a write that is
     /// superseded by another write, which may not be durable yet.
     pub(super) fn aim_power_cut(&mut self, node: usize) {
-        let is_writing = self.nodes[node].disks.iter().any(|disk| disk.in_flight_count() > 0);
-        let counter = "aimed power cuts";
-        if is_writing
+        let counter = "targeted power cuts";
+        if self.nodes[node].has_disk_io()
             && self.options.faults.power_cut.is_some()
             && self.report.get(counter) < TARGETED_CUTS_MAX
         {
@@ -34,9 +33,8 @@ impl World {
     /// Triggers a scheduled power failure if the node has replied while a disk write is in flight.
     /// Half of the time, all machines lose power.
     pub(super) fn fail_after_reply(&mut self, node: usize) {
-        let is_writing = self.nodes[node].disks.iter().any(|disk| disk.in_flight_count() > 0);
         let is_target = self.injector.fails_after_reply == Some(node);
-        if !is_target || !is_writing || self.injector.is_suspended(self.now) {
+        if !is_target || !self.nodes[node].has_disk_io() || self.injector.is_suspended(self.now) {
             return;
         }
         self.injector.fails_after_reply = None;
@@ -47,27 +45,22 @@ impl World {
         let is_cluster_wide =
             self.injector.rng.bool() && !(0..self.nodes.len()).any(|it| self.is_volatile(it));
         let running: Vec<usize> = self.running().map(|(it, _)| it).collect();
-        for it in running.into_iter().filter(|it| is_cluster_wide || *it == node) {
-            self.stop(it, true);
-            self.schedule_start(it, 60);
+        for victim in running.into_iter().filter(|it| is_cluster_wide || *it == node) {
+            self.crash_machine(victim);
+            self.schedule_start(victim, 60);
         }
         self.report.count(if is_cluster_wide { "power cuts of all" } else { "power cuts" });
     }
 
     /// Delivers a node's in-flight replies, which arrive even though the node is about to fail.
     fn deliver_replies(&mut self, node: usize) {
-        let has_sent = |ends: &&(Port, Port)| ends.1.0 == node;
-        let links: Vec<_> = self.network.links.keys().filter(has_sent).copied().collect();
-        for ends in links {
-            let to = ends.0.0;
-            while !self.network.is_cut(node, to)
-                && self.nodes[to].process.is_some()
-                && !self.nodes[to].is_paused
-            {
-                let link = self.network.links.get_mut(&ends).expect("the link exists");
+        for conn in self.network.connections(|_, acceptor| acceptor == node) {
+            let to = conn.initiator.node;
+            while !self.network.is_cut(node, to) && self.nodes[to].is_available() {
+                let link = self.network.links.get_mut(&conn).expect("the link exists");
                 let generation = link.generation;
-                let Some(sent) = link.lanes[1].frames.pop_front() else { break };
-                self.deliver(ends, 1, generation, &sent);
+                let Some(sent) = link.lanes[REPLIES].frames.pop_front() else { break };
+                self.deliver(conn, REPLIES, generation, &sent);
             }
         }
     }
@@ -88,11 +81,12 @@ impl World {
     /// partition.
     pub(super) fn lose_store_after_missed_writes(
         &mut self,
-        (node, peer): (usize, usize),
+        node: usize,
+        peer: usize,
         cuts: &[(usize, usize)],
     ) {
         if self.nodes[node].process.is_some() && self.may_lose_data(node) {
-            self.stop(node, true);
+            self.crash_machine(node);
             self.erase(node);
             self.schedule_start(node, 60);
             self.report.count("stores lost when a peer had missed writes");
@@ -104,7 +98,7 @@ impl World {
             }
             // Otherwise the peer would immediately receive the writes queued in its connections.
             for from in (0..self.options.node_count).filter(|it| *it != peer) {
-                self.break_links((from, peer), Duration::from_millis(200));
+                self.break_links(from, peer, Duration::from_millis(200));
             }
         }
         self.repair_cuts(cuts);

@@ -14,7 +14,25 @@ use super::effect::Frame;
 use super::options::Network as Options;
 use super::process::Port;
 
-/// A frame in flight.
+/// The lane of a [`Link`] from its initiator to its acceptor.
+pub(super) const REQUESTS: usize = 0;
+/// The lane in the opposite direction.
+pub(super) const REPLIES: usize = 1;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ConnectionId {
+    pub(super) initiator: Port,
+    pub(super) acceptor: Port,
+}
+
+impl ConnectionId {
+    /// Returns the sending and the receiving node of a lane.
+    pub(super) const fn direction(self, lane: usize) -> (usize, usize) {
+        let (initiator, acceptor) = (self.initiator.node, self.acceptor.node);
+        if lane == REQUESTS { (initiator, acceptor) } else { (acceptor, initiator) }
+    }
+}
+
 pub(super) struct Sent {
     pub(super) arrives: Instant,
     /// The sender's wall clock time when the frame was sent.
@@ -37,7 +55,6 @@ pub(super) struct Lane {
 pub(super) struct Link {
     pub(super) generation: u64,
     pub(super) is_up: bool,
-    /// Lane 0 carries requests and lane 1 carries replies.
     pub(super) lanes: [Lane; 2],
 }
 
@@ -73,7 +90,7 @@ pub(super) struct Network {
     requests_held_until: Vec<Instant>,
     /// Number of active faults that block each node's incoming and outgoing topology messages.
     pub(super) deaf: Vec<u32>,
-    pub(super) links: BTreeMap<(Port, Port), Link>,
+    pub(super) links: BTreeMap<ConnectionId, Link>,
     last_control_at: BTreeMap<(usize, usize), Instant>,
     pub(super) is_calm: bool,
 }
@@ -94,8 +111,16 @@ impl Network {
         }
     }
 
-    /// Disables or re-enables message loss and corruption. Calming the network also heals all
-    /// partitions.
+    /// Returns the connections whose initiating and accepting nodes satisfy `filter`.
+    pub(super) fn connections(&self, filter: impl Fn(usize, usize) -> bool) -> Vec<ConnectionId> {
+        self.links
+            .keys()
+            .filter(|it| filter(it.initiator.node, it.acceptor.node))
+            .copied()
+            .collect()
+    }
+
+    /// Disables or re-enables message loss and corruption. Disabling also heals all partitions.
     pub(super) fn set_calm(&mut self, is_calm: bool) {
         self.is_calm = is_calm;
         if is_calm {
@@ -128,7 +153,6 @@ impl Network {
         self.is_cut(to, from) && now.saturating_since(self.cut_at[to][from]) > USER_TIMEOUT
     }
 
-    /// Returns `true` if a connection can be established.
     pub(super) fn is_open(&self, one: usize, other: usize) -> bool {
         !self.is_cut(one, other) && !self.is_cut(other, one)
     }
@@ -144,7 +168,7 @@ impl Network {
     /// delayed together with all other requests of its node.
     fn held_until(&mut self, now: Instant, initiator: usize, lane: usize) -> Instant {
         let permille = if self.is_calm { 0 } else { self.options.delayed_permille };
-        let is_request = lane == 0;
+        let is_request = lane == REQUESTS;
         let is_free = !is_request || self.requests_held_until[initiator] <= now;
         let mut until =
             if is_request { self.requests_held_until[initiator] } else { Instant::ZERO };
@@ -181,14 +205,14 @@ impl Network {
     pub(super) fn put(
         &mut self,
         now: Instant,
-        (initiator, acceptor): (Port, Port),
+        conn: ConnectionId,
         lane: usize,
         wall: WallTime,
         frame: Frame,
     ) -> Option<Instant> {
-        let arrives = now + self.delay(initiator.0, acceptor.0);
-        let arrives = arrives.max(self.held_until(now, initiator.0, lane));
-        let link = self.links.entry((initiator, acceptor)).or_default();
+        let arrives = now + self.delay(conn.initiator.node, conn.acceptor.node);
+        let arrives = arrives.max(self.held_until(now, conn.initiator.node, lane));
+        let link = self.links.entry(conn).or_default();
         assert!(link.is_up);
         let lane = &mut link.lanes[lane];
         if lane.is_muted {
@@ -208,7 +232,6 @@ impl Network {
         self.rng.u32(0..100_000) < if self.is_calm { 0 } else { self.options.damage_per_100k }
     }
 
-    /// Returns a random duration of at most `max`.
     pub(super) fn up_to(&mut self, max: Duration) -> Duration {
         max * self.rng.u32(0..=1_000) / 1_000
     }
@@ -216,7 +239,7 @@ impl Network {
 
 /// Returns the address of a node's first process.
 pub(super) fn first_address(node: usize) -> SocketAddr {
-    let host = u32::try_from(node).expect("few nodes") + 1;
+    let host = node as u32 + 1;
     SocketAddr::new(Ipv4Addr::from(0x0a00_0000 + host).into(), 7_000)
 }
 

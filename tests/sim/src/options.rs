@@ -259,6 +259,26 @@ impl Options {
         options
     }
 
+    /// Returns options for single-core nodes with three replicas, accurate clocks and no faults.
+    pub(super) fn fault_free(seed: u64, node_count: usize) -> Self {
+        Self {
+            node_count,
+            layouts: vec![Layout { shards: 1, cores: 1 }; node_count],
+            replica_count: 3,
+            repair_interval: Duration::from_secs(600),
+            faults: Faults::default(),
+            clock_spread: Duration::ZERO,
+            drift_ppm: 0,
+            persist_failure_percent: 0,
+            persist_slow_percent: 0,
+            ..Self::draw(seed)
+        }
+    }
+
+    pub(super) fn has_durable_wal(&self) -> bool {
+        self.backend == Backend::File && self.durability == Durability::Commit
+    }
+
     /// Draws the options that depend on earlier ones.
     fn draw_dependent(&mut self) {
         self.draw_changes();
@@ -308,19 +328,16 @@ impl Options {
     fn draw_address_changes(&mut self) {
         let rng = &mut stream(self.seed, "moves");
         self.has_address_changes = rng.u8(..3) == 0;
-        let has_durable_wal =
-            self.backend == Backend::File && self.durability == Durability::Commit;
         let interval = Duration::from_millis(rng.u64(500..6_000));
         self.faults.outage =
-            (self.has_address_changes && has_durable_wal && rng.bool()).then_some(interval);
+            (self.has_address_changes && self.has_durable_wal() && rng.bool()).then_some(interval);
     }
 
     /// Enables precisely timed faults and concurrent backups in many of the runs with durable
     /// commits.
     fn draw_timed_faults(&mut self) {
         let rng = &mut stream(self.seed, "moments");
-        let has_durable_wal =
-            self.backend == Backend::File && self.durability == Durability::Commit;
+        let has_durable_wal = self.has_durable_wal();
         let mut interval = |eighths: u8, min: u64, max: u64| {
             let interval = Duration::from_millis(rng.u64(min..max));
             (rng.u8(..8) < eighths && has_durable_wal).then_some(interval)
@@ -334,9 +351,7 @@ impl Options {
     /// faults that would prevent peers from notifying the node of its rollback.
     fn draw_roll_backs(&mut self) {
         let rng = &mut stream(self.seed, "set back");
-        let has_durable_wal =
-            self.backend == Backend::File && self.durability == Durability::Commit;
-        if rng.u8(..8) > 0 || !has_durable_wal || self.node_count < 3 {
+        if rng.u8(..8) > 0 || !self.has_durable_wal() || self.node_count < 3 {
             return;
         }
         self.faults = Faults {
@@ -360,10 +375,9 @@ impl Options {
     /// Enables the epilogue in some of the runs with durable commits. These runs use frequent
     /// anti-entropy so that tombstones get collected.
     fn draw_epilogue(&mut self) {
-        let has_durable_wal =
-            self.backend == Backend::File && self.durability == Durability::Commit;
-        let is_drawn = stream(self.seed, "afterlife").u8(..6) == 0;
-        if !is_drawn || !has_durable_wal || self.node_count < 3 || self.faults.wild_jump.is_some() {
+        let is_eligible =
+            self.has_durable_wal() && self.node_count >= 3 && self.faults.wild_jump.is_none();
+        if !is_eligible || stream(self.seed, "afterlife").u8(..6) > 0 {
             return;
         }
         self.has_epilogue = true;
@@ -494,21 +508,14 @@ fn draw_faults(rng: &mut Rng, backend: Backend, speedup: u32) -> Faults {
         erase: draw(1, 60),
         pause: draw(3, 15),
         partition: draw(4, 12),
-        bounce: None,
         reset: draw(3, 4),
         half_open: draw(2, 8),
         stall: draw(3, 10),
-        deaf: None,
         jump: draw(2, 10),
         wild_jump: draw(1, 30),
         disk: disk(draw(2, 15)),
         slow_disk: disk(draw(2, 10)),
         flush: draw(1, 15),
-        change: None,
-        roll_back: None,
-        outage: None,
-        power_cut: None,
-        missed: None,
-        backup: None,
+        ..Faults::default()
     }
 }

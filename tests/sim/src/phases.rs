@@ -1,13 +1,16 @@
 //! The phases of a run, from cluster formation to the final checks.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::quorum::{Level, ReplicaState};
 use gridkv_cluster::topology::Change;
+use gridkv_cluster::topology::placement::Placement;
 
 use super::clients::key_of;
 use super::event::Event;
 use super::history::{Kind, OpOutcome, Operation};
+use super::process::Process;
 use super::properties;
 use super::world::World;
 
@@ -37,8 +40,8 @@ impl World {
             let is_slow = self.options.has_upgrades;
             let time_max = if is_slow { UPGRADE_FORMATION_TIMEOUT } else { FORMATION_TIMEOUT };
             let has_formed = self.run_until(time_max, Self::has_formed);
-            let is_calm = !self.options.has_early_faults;
-            assert!(has_formed || !is_calm, "the cluster did not form: {:?}", self.epochs());
+            let may_be_unformed = self.options.has_early_faults;
+            assert!(has_formed || may_be_unformed, "the cluster did not form: {:?}", self.epochs());
         }
         self.start_clients();
         if !self.options.has_early_faults {
@@ -64,7 +67,7 @@ impl World {
     }
 
     /// Returns `true` if all nodes are members and no slots are migrating.
-    fn has_formed(&self) -> bool {
+    pub(super) fn has_formed(&self) -> bool {
         self.running().count() == self.options.node_count
             && self.running().all(|(_, process)| {
                 process.topology().is_some_and(|it| {
@@ -73,21 +76,16 @@ impl World {
             })
     }
 
-    /// Waits until the cluster is healthy.
     pub(super) fn heal(&mut self) {
         let started = self.now;
-        let is_healthy_early =
-            self.run_until(RECOVERY_TIMEOUT / 4, |it| properties::check_health(it).is_ok());
-        if !is_healthy_early {
+        let is_healthy = |world: &Self| properties::check_health(world).is_ok();
+        if !self.run_until(RECOVERY_TIMEOUT / 4, is_healthy) {
             self.remove_orphaned_members();
         }
-        let check_health =
-            self.run_until(RECOVERY_TIMEOUT, |world| properties::check_health(world).is_ok());
-        let elapsed_ms = self.now.saturating_since(started).as_millis();
-        self.report
-            .raise("most ms until all is well", u64::try_from(elapsed_ms).unwrap_or(u64::MAX));
-        if !check_health {
-            let reason = properties::check_health(self).expect_err("the cluster is unhealthy");
+        self.run_until(RECOVERY_TIMEOUT, is_healthy);
+        let elapsed = self.now.saturating_since(started);
+        self.report.raise("most ms to recover", elapsed.as_millis() as u64);
+        if let Err(reason) = properties::check_health(self) {
             panic!("unhealthy {RECOVERY_TIMEOUT:?} after the last fault: {reason}");
         }
     }
@@ -96,7 +94,7 @@ impl World {
     /// removed member may have been readmitted just before its machine was reused (seeds 0x44d1a0,
     /// 0x45024c).
     fn remove_orphaned_members(&mut self) {
-        let own: Vec<_> = (0..self.nodes.len()).map(|node| self.nodes[node].id(node)).collect();
+        let own: Vec<_> = (0..self.nodes.len()).map(|node| self.member_id(node)).collect();
         let members = self.running().filter(|(_, process)| process.own().is_some());
         let topologies = members.filter_map(|(node, it)| Some((node, it.topology()?)));
         let Some((at, newest)) = topologies.max_by_key(|(_, it)| it.epoch) else { return };
@@ -112,8 +110,7 @@ impl World {
         for id in orphans {
             self.trace.log(self.now, || format!("operator removes {id:?}, whose machine is gone"));
             let now = self.node_now(at);
-            let process = self.nodes[at].process.as_mut().expect("the node is running");
-            process.order(now, Change::Remove(id.0), accepts_loss);
+            self.process_mut(at).order(now, Change::Remove(id.0), accepts_loss);
             self.run_iteration(at);
             self.abandon_replacement(id);
         }
@@ -134,20 +131,17 @@ impl World {
         let has_compared =
             |world: &Self| world.running().all(|(_, process)| process.has_compared_since(started));
         assert!(self.run_until(RECOVERY_TIMEOUT, has_compared), "anti-entropy did not complete");
-        for (_, process) in
-            self.nodes.iter().enumerate().filter_map(|it| Some((it.0, it.1.process.as_ref()?)))
-        {
+        for process in self.nodes.iter().filter_map(|node| node.process.as_ref()) {
             let stats = process.comparison_stats();
             self.report.add("records fetched by comparisons", stats.records);
             self.report.add("comparisons", stats.compared);
         }
     }
 
-    /// Returns the number of a key's replicas that are serving.
     pub(super) fn serving(&self, key: usize) -> usize {
         let Some(placement) = self.placement() else { return 0 };
         let replicas = placement.replicas(crate::token_of(&key_of(key)));
-        let serves = |(_, process): &(usize, &super::process::Process)| {
+        let serves = |(_, process): &(usize, &Process)| {
             process.own().is_some_and(|own| replicas.contains(&own))
                 && process.replica_state() == ReplicaState::Serving
         };
@@ -155,9 +149,7 @@ impl World {
     }
 
     /// Returns the placement with the highest epoch among the running nodes.
-    pub(super) fn placement(
-        &self,
-    ) -> Option<std::sync::Arc<gridkv_cluster::topology::placement::Placement>> {
+    pub(super) fn placement(&self) -> Option<Arc<Placement>> {
         let newest = self.running().filter_map(|(_, process)| process.placement());
         newest.max_by_key(|placement| placement.epoch()).cloned()
     }
@@ -165,11 +157,8 @@ impl World {
     /// Reads each key twice at the highest available consistency level. The first read repairs
     /// stale replicas, and the second observes the result.
     fn read_all_keys(&mut self) {
-        let members: Vec<usize> = self
-            .running()
-            .filter(|(_, process)| process.own().is_some())
-            .map(|(node, _)| node)
-            .collect();
+        let members = self.running().filter(|(_, process)| process.own().is_some());
+        let members: Vec<usize> = members.map(|(node, _)| node).collect();
         if members.is_empty() {
             return;
         }
@@ -188,7 +177,7 @@ impl World {
                     self.report.count("keys without a quorum at the end");
                     continue;
                 };
-                self.read(&members, key, level);
+                self.attempt(&members, ATTEMPT_COUNT_MAX, key, Kind::Read, level);
             }
             self.run_for(Duration::from_millis(500));
         }
@@ -224,7 +213,8 @@ impl World {
     /// attempts, unless a large clock jump or a corrupted sole replica explains the failure.
     pub(super) fn attempt(
         &mut self,
-        (members, try_count): (&[usize], usize),
+        members: &[usize],
+        try_count: usize,
         key: usize,
         kind: Kind,
         level: Level,
@@ -246,16 +236,16 @@ impl World {
                 return;
             }
             let has_completed = !self.history.pending.contains(&index);
-            assert!(has_completed || last != OpOutcome::None, "every operation ends");
+            assert!(has_completed || last != OpOutcome::None, "an operation never completed");
             self.run_for(Duration::from_millis(300));
         }
         if self.options.faults.wild_jump.is_some() {
             // A version from a clock that was far ahead is rejected until the other clocks catch
             // up.
-            return self.report.count("operations that fail because of a clock that was far ahead");
+            return self.report.count("operations failed by a large clock jump");
         }
         if self.is_only_replica_damaged() {
-            return self.report.count("operations that fail because the only copy is damaged");
+            return self.report.count("operations failed by a corrupt sole replica");
         }
         let describe_view: Vec<String> =
             self.running().map(|(node, it)| format!("n{node}: {}", it.describe_view())).collect();
@@ -265,10 +255,6 @@ impl World {
         );
     }
 
-    fn read(&mut self, members: &[usize], key: usize, level: Level) {
-        self.attempt((members, ATTEMPT_COUNT_MAX), key, Kind::Read, level);
-    }
-
     /// Checks that new keys can be written.
     fn write_new_keys(&mut self, members: &[usize]) {
         for number in 0..3 {
@@ -276,27 +262,20 @@ impl World {
             if self.serving(key) * 2 <= usize::from(self.options.replica_count) {
                 continue;
             }
-            self.attempt((members, ATTEMPT_COUNT_MAX), key, Kind::Write, Level::Quorum);
-            self.attempt((members, ATTEMPT_COUNT_MAX), key, Kind::Append, Level::Linearizable);
-            self.report.count("writes after all is well");
+            self.attempt(members, ATTEMPT_COUNT_MAX, key, Kind::Write, Level::Quorum);
+            self.attempt(members, ATTEMPT_COUNT_MAX, key, Kind::Append, Level::Linearizable);
+            self.report.count("writes after recovery");
         }
     }
 
-    /// Adds the totals of the run to the report.
     fn record_totals(&mut self) {
-        let seconds = self.now.as_nanos() / 1_000_000_000;
-        self.report.add("simulated seconds", seconds);
-        let operations = self.history.operations.len() as u64;
-        self.report.add("operations", operations);
-        let peak: Vec<super::process::Usage> = self.running().map(|(_, it)| it.peak).collect();
-        for peak in &peak {
-            self.monitor.record_peak(peak);
+        self.report.add("simulated seconds", self.now.as_nanos() / 1_000_000_000);
+        self.report.add("operations", self.history.operations.len() as u64);
+        for process in self.nodes.iter().filter_map(|node| node.process.as_ref()) {
+            self.monitor.record_peak(&process.peak);
+            self.report.add("commands forwarded", process.forwarded_count());
         }
-        let forwarded: u64 = self.running().map(|(_, it)| it.forwarded_count()).sum();
-        self.report.add("commands forwarded", forwarded);
-        let disks: Vec<_> =
-            self.nodes.iter().flat_map(|it| &it.disks).map(|it| it.counts()).collect();
-        for counts in disks {
+        for counts in self.nodes.iter().flat_map(|node| &node.disks).map(|disk| disk.counts()) {
             self.report.add("disk: syncs", counts.sync_count);
             self.report.add("disk: failed syncs", counts.failed_sync_count);
             self.report.add("disk: failed writes", counts.failed_write_count);
@@ -304,7 +283,6 @@ impl World {
             self.report.add("disk: slow operations", counts.slow_count);
             self.report.add("disk: blocks lost", counts.lost_block_count + counts.torn_block_count);
         }
-        let lost = self.loss_tracker.count() as u64;
-        self.report.add("stores lost", lost);
+        self.report.add("stores lost", self.loss_tracker.count() as u64);
     }
 }

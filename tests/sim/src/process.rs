@@ -13,12 +13,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use gridkv_cluster::anti_entropy::{Compared, Stats};
 use gridkv_cluster::identity::Sender;
 use gridkv_cluster::member::{self, Member, MemberOutput};
-use gridkv_cluster::quorum::{Config, Level, Missed, ReplicaState};
+use gridkv_cluster::quorum::{Level, Missed, ReplicaState};
 use gridkv_cluster::state::{ClusterState, Survey};
 use gridkv_cluster::topology::consensus::{ReplyTo, Request, Tag};
 use gridkv_cluster::topology::placement::Placement;
@@ -27,36 +26,28 @@ use gridkv_cluster::wire::message;
 use gridkv_cluster::{
     Instant, MemberId, NodeId, Now, ShardRange, Timestamp, Token, Version, WallTime,
 };
-use gridkv_storage::disk::SimulatedDisk;
-use gridkv_storage::{Durability, Storage};
+use gridkv_core::dispatch::{Place, Replication, ReplicationOutput};
+use gridkv_core::reply_to::LinkId;
+use gridkv_core::shards::Layout;
+use gridkv_storage::Storage;
 use rkyv::util::AlignedVec;
 
-use crate::driver::{Call, Core, Effect as CoreEffect, Peer, Setup, core_of_shard};
+use crate::driver::{Call, Core, Effect as CoreEffect};
 use crate::effect::{Effect, End, Frame, Route};
-use crate::mail::{Inboxes, Item, MemberUpdate, Options as MailOptions};
+use crate::mail::{Inboxes, Item, MemberUpdate};
+use crate::options::Options;
 use crate::rest::IdleState;
+use crate::world::Node;
 
 /// Maximum number of operations in flight on a core.
 pub(super) const OP_COUNT_MAX: usize = 4_096;
 
-/// A connection endpoint: a node, plus the initiating core or the target shard.
-pub(super) type Port = (usize, usize);
-
-/// The settings of a process.
-pub(super) struct Settings {
-    pub(super) member: Member,
-    pub(super) stores: Vec<Box<dyn Storage>>,
-    /// The disk of each shard. Empty for the memory backend.
-    pub(super) disks: Vec<SimulatedDisk>,
-    pub(super) durability: Durability,
-    pub(super) repair_interval: Duration,
-    pub(super) section_slots: u16,
-    pub(super) core_count: usize,
-    pub(super) config: Config,
-    pub(super) sync_log_bytes: usize,
-    pub(super) mail: MailOptions,
-    pub(super) seed: u64,
-    pub(super) is_joining: bool,
+/// One end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Port {
+    pub(super) node: usize,
+    /// The core of an initiator, or the shard of an acceptor.
+    pub(super) index: usize,
 }
 
 /// Numbers of items that a process holds, either currently or at their peak.
@@ -85,9 +76,8 @@ struct Surveyed {
 pub(super) struct Process {
     pub(super) member: Member,
     cores: Vec<Core>,
-    /// The idle state of each core.
     idle: Vec<IdleState>,
-    shard_count: u16,
+    layout: Layout,
     inboxes: Inboxes,
     /// For each core, the peer shards whose connection is known to be broken.
     broken: Vec<BTreeSet<(MemberId, usize)>>,
@@ -114,37 +104,31 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub(super) fn new(start: Settings) -> Self {
-        let Settings { member, stores, durability, core_count, config, .. } = start;
-        let shard_count = u16::try_from(stores.len()).expect("few shards");
+    pub(super) fn new(
+        options: &Options,
+        node: &Node,
+        core_count: usize,
+        member: Member,
+        stores: Vec<Box<dyn Storage>>,
+        seed: u64,
+    ) -> Self {
+        let layout = Layout { shard_count: stores.len() as u16, core_count };
         let mut stores = stores.into_iter();
         let core = |core: usize| {
-            let count = crate::driver::shards_of(core, shard_count, core_count).len();
-            Core::new(Setup {
-                config,
-                token_key: crate::token_key(),
-                shard_count,
-                core_count,
-                core,
-                stores: stores.by_ref().take(count).collect(),
-                durability,
-                repair_interval: start.repair_interval,
-                section_slots: start.section_slots,
-                sync_log_bytes: start.sync_log_bytes,
-                seed: start.seed.wrapping_add(core as u64),
-            })
+            let stores = stores.by_ref().take(layout.shards_of(core).count()).collect();
+            Core::new(core, layout, stores, options, seed.wrapping_add(core as u64))
         };
         let rest = |core| {
-            let shards = crate::driver::shards_of(core, shard_count, core_count);
-            let disks = shards.iter().filter_map(|it| start.disks.get(usize::from(*it)).cloned());
+            let disks =
+                layout.shards_of(core).filter_map(|it| node.disks.get(usize::from(it))).cloned();
             IdleState { is_dirty: true, due_at: None, disks: disks.collect() }
         };
         Self {
             member,
             idle: (0..core_count).map(rest).collect(),
             cores: (0..core_count).map(core).collect(),
-            shard_count,
-            inboxes: Inboxes::new(core_count, start.mail, start.seed),
+            layout,
+            inboxes: Inboxes::new(core_count, options.mail, seed),
             broken: vec![BTreeSet::new(); core_count],
             unsent: VecDeque::new(),
             requests: BTreeMap::new(),
@@ -160,8 +144,12 @@ impl Process {
             updates: VecDeque::new(),
             peak: Usage::default(),
             has_left: false,
-            is_joining: start.is_joining,
+            is_joining: node.durable_state.is_none(),
         }
+    }
+
+    fn replications(&self) -> impl Iterator<Item = &Replication> {
+        self.cores.iter().map(Core::replication)
     }
 
     /// Returns the installed topology.
@@ -178,12 +166,10 @@ impl Process {
         !self.orders.is_empty()
     }
 
-    /// Returns the node's ID.
     pub(super) fn own(&self) -> Option<NodeId> {
         self.member.state()?.own
     }
 
-    /// Returns `true` if the node considers a member alive.
     pub(super) fn sees(&self, id: MemberId) -> bool {
         let Some(state) = self.member.state() else { return false };
         state.topology.member(id).is_some_and(|member| state.alive.contains(&member.node()))
@@ -191,7 +177,7 @@ impl Process {
 
     /// Describes which members the node considers alive or suspect.
     pub(super) fn describe_view(&self) -> String {
-        let Some(state) = self.member.state() else { return "nobody".to_owned() };
+        let Some(state) = self.member.state() else { return "no topology".to_owned() };
         format!(
             "alive {:?}, suspected {:?}, {:?}",
             state.alive, state.suspected, state.replica_state
@@ -200,24 +186,20 @@ impl Process {
 
     /// Returns the node's replica state, which is `Serving` only if all cores are serving.
     pub(super) fn replica_state(&self) -> ReplicaState {
-        let mut states = self.cores.iter().map(Core::replica_state);
+        let mut states = self.replications().map(Replication::replica_state);
         let other = states.find(|replica_state| *replica_state != ReplicaState::Serving);
         other.unwrap_or(ReplicaState::Serving)
     }
 
     pub(super) fn cluster_state(&self) -> Option<&ClusterState> {
-        self.cores[0].cluster_state()
+        self.cores[0].state()
     }
 
     pub(super) fn shard_range(&self, token: Token) -> ShardRange {
-        ShardRange::new(ShardRange::owner(token, self.shard_count).0, self.shard_count)
+        let shard_count = self.layout.shard_count;
+        ShardRange::new(ShardRange::owner(token, shard_count).0, shard_count)
     }
 
-    pub(super) fn core_count(&self) -> usize {
-        self.cores.len()
-    }
-
-    /// Returns `true` if any shard's WAL has failed.
     pub(super) fn has_failed(&self) -> bool {
         self.cores.iter().any(Core::has_failed)
     }
@@ -245,31 +227,29 @@ impl Process {
 
     /// Returns the versions that a peer has reported for its shards.
     pub(super) fn marks_of(&self, peer: NodeId) -> BTreeMap<u16, Version> {
-        self.cores.iter().flat_map(|core| core.marks_of(peer)).collect()
+        self.replications().flat_map(|it| it.marks_of(peer)).collect()
     }
 
     /// Returns the writes that each peer has missed, according to each core.
     pub(super) fn lags(&self) -> impl Iterator<Item = (NodeId, Missed)> {
-        self.cores.iter().flat_map(|core| core.coordinator().lags())
+        self.replications().flat_map(|it| it.coordinator().lags())
     }
 
     /// Returns `true` if anti-entropy has covered all data with all peers since `at`.
     pub(super) fn has_compared_since(&self, at: Instant) -> bool {
-        let compared = self.cores.iter().flat_map(|core| core.compared(at).into_values());
         let is_since = |it: Compared| {
             it.compared_count == it.section_count && it.since.is_none_or(|since| since >= at)
         };
-        compared.into_iter().all(is_since)
+        self.replications().flat_map(|it| it.compared(at).into_values()).all(is_since)
     }
 
-    /// Starts a full anti-entropy round on all cores.
     pub(super) fn compare_all(&mut self, now: Now) {
         (0..self.cores.len()).for_each(|core| self.core_mut(core).compare_all(now.at));
     }
 
     pub(super) fn comparison_stats(&self) -> Stats {
         let mut stats = Stats::default();
-        self.cores.iter().for_each(|core| stats.add(&core.comparison_stats()));
+        self.replications().for_each(|it| stats.add(&it.comparison_stats()));
         stats
     }
 
@@ -280,14 +260,14 @@ impl Process {
 
     /// Returns the number of commands forwarded to other nodes.
     pub(super) fn forwarded_count(&self) -> u64 {
-        self.cores.iter().map(Core::forwarded_count).sum()
+        self.replications().map(Replication::forwarded_count).sum()
     }
 
     pub(super) fn current_usage(&self) -> Usage {
         let mut usage = Usage::default();
         for core in &self.cores {
             let (parked, held_replies) = core.held_counts();
-            usage.ops += core.coordinator().op_count();
+            usage.ops += core.replication().coordinator().op_count();
             usage.promises += core.promise_count();
             usage.parked += parked;
             usage.held_replies += held_replies;
@@ -304,7 +284,7 @@ impl Process {
     /// Starts an API call.
     pub(super) fn call(&mut self, now: Now, tag: u64, key: Vec<u8>, call: Call, level: Level) {
         let token = crate::token_of(&key);
-        let core = self.cores.iter().position(|core| core.owns(token)).expect("one core has it");
+        let core = self.cores.iter().position(|it| it.owns(token)).expect("a core owns the token");
         self.inboxes.post_from_outside(now.at, core, Item::Call { tag, key, call, level });
     }
 
@@ -351,7 +331,7 @@ impl Process {
                     Effect::Request { to, bytes: request.encode() }
                 }
                 MemberOutput::Response(via, response) => {
-                    let to = self.vias.remove(&via).expect("a request has one answer");
+                    let to = self.vias.remove(&via).expect("a request has one response");
                     Effect::Response { to, bytes: response.encode() }
                 }
                 MemberOutput::Survey(via) => {
@@ -368,7 +348,7 @@ impl Process {
                 MemberOutput::Installed(topology) => Effect::Installed((*topology).clone()),
                 MemberOutput::Done(tag, _) if self.orders.remove(&tag) => continue,
                 MemberOutput::Done(tag, result) => {
-                    let version = self.flushes.remove(&tag).expect("a flush ends once");
+                    let version = self.flushes.remove(&tag).expect("a flush completes only once");
                     Effect::Flushed { version, result }
                 }
                 MemberOutput::Rejected(_, Refusal::Outdated) => Effect::Outdated,
@@ -388,7 +368,7 @@ impl Process {
 
     fn post_to_all(&mut self, now: Now, item: &dyn Fn() -> Item) {
         for core in 0..self.cores.len() {
-            self.inboxes.post(now.at, (0, core), item());
+            self.inboxes.post(now.at, 0, core, item());
         }
     }
 
@@ -412,15 +392,14 @@ impl Process {
             self.routes.push(route);
             self.routes.len() - 1
         });
-        let link = u32::try_from(link).expect("few");
-        let shard = u16::try_from(route.shard).expect("few");
-        if shard >= self.shard_count {
+        let link = LinkId(link as u32);
+        let shard = route.shard as u16;
+        if shard >= self.layout.shard_count {
             return;
         }
-        let core = core_of_shard(shard, self.shard_count, self.cores.len());
+        let core = self.layout.core_of_shard(shard);
         self.take_frame(now, core, link, remote, &frame.messages);
-        let result = self.core_mut(core).on_commands(now, link, &frame.commands);
-        result.expect("delivered messages are intact");
+        self.core_mut(core).on_commands(now, link, &frame.commands);
         self.drain_core(core);
     }
 
@@ -432,10 +411,9 @@ impl Process {
         remote: (MemberId, WallTime),
         frame: &Frame,
     ) {
-        self.take_frame(now, core, 0, remote, &frame.messages);
+        self.take_frame(now, core, LinkId(0), remote, &frame.messages);
         let Some(node) = self.node_id_of(core, remote.0) else { return };
-        let result = self.core_mut(core).on_command_replies(now, node, &frame.commands);
-        result.expect("delivered messages are intact");
+        self.core_mut(core).on_command_replies(now, node, &frame.commands);
         self.drain_core(core);
     }
 
@@ -443,7 +421,7 @@ impl Process {
         &mut self,
         now: Now,
         core: usize,
-        link: u32,
+        link: LinkId,
         (from, wall): (MemberId, WallTime),
         body: &[u8],
     ) {
@@ -452,8 +430,7 @@ impl Process {
         // Align the body as the real frame reader does.
         let mut aligned: AlignedVec = AlignedVec::with_capacity(body.len());
         aligned.extend_from_slice(body);
-        let result = self.core_mut(core).on_messages(now, (node, link, wall), &aligned);
-        result.expect("delivered messages are intact");
+        self.core_mut(core).on_messages(now, node, link, wall, &aligned);
         self.drain_core(core);
     }
 
@@ -527,21 +504,15 @@ impl Process {
                 self.drain_core(core);
             }
             while let Some(update) = self.updates.pop_front() {
-                self.inboxes.post(now.at, (0, 0), Item::MemberUpdate(update));
+                self.inboxes.post(now.at, 0, 0, Item::MemberUpdate(update));
             }
             if !has_worked {
                 break;
             }
         }
-        let requests = std::mem::take(&mut self.requests).into_iter();
-        let ask = |((core, address, shard, to), frame)| Effect::PeerRequest {
-            core,
-            to,
-            address,
-            shard,
-            frame,
-        };
-        self.effects.extend(requests.map(ask));
+        for ((core, address, shard, to), frame) in std::mem::take(&mut self.requests) {
+            self.effects.push(Effect::PeerRequest { core, to, address, shard, frame });
+        }
         let replies = std::mem::take(&mut self.replies).into_iter();
         self.effects.extend(replies.map(|(route, frame)| Effect::Reply { route, frame }));
         self.update_peak();
@@ -554,10 +525,7 @@ impl Process {
             Item::State(state) => {
                 if self.is_joining && self.cores[core].state().is_none() {
                     for (_, store) in self.cores[core].stores_mut() {
-                        assert!(
-                            store.rekey(state.placement.token_key()),
-                            "a joining node has keys"
-                        );
+                        assert!(store.rekey(state.placement.token_key()), "joined with data");
                     }
                 }
                 self.core_mut(core).on_state(now, *state);
@@ -575,7 +543,7 @@ impl Process {
                 survey.latest = survey.latest.max(own.latest);
                 if *pending == 0 {
                     let surveyed = Item::Surveyed(*via, *survey);
-                    self.inboxes.post(now.at, (core, 0), surveyed);
+                    self.inboxes.post(now.at, core, 0, surveyed);
                 }
             }
             Item::MemberUpdate(update) => {
@@ -605,10 +573,9 @@ impl Process {
         self.cores[core].run_iteration(now);
         self.drain_core(core);
         let inboxes = &mut self.inboxes;
-        let is_blocked =
-            self.cores[core].post(|to, mail| inboxes.try_post(now.at, (core, to), mail));
-        let rest = &mut self.idle[core];
-        (rest.is_dirty, rest.due_at) = (is_blocked, self.cores[core].poll_timeout());
+        let is_blocked = self.cores[core].post(|to, mail| inboxes.try_post(now.at, core, to, mail));
+        self.idle[core].is_dirty = is_blocked;
+        self.idle[core].due_at = self.cores[core].poll_timeout();
     }
 
     /// Returns a core for modification and marks it as having work.
@@ -621,57 +588,67 @@ impl Process {
     fn drain_core(&mut self, core: usize) {
         while let Some(effect) = self.cores[core].poll_effect() {
             match effect {
-                CoreEffect::PeerRequest { to: Peer { node, address, shard }, ask, mutation } => {
-                    let shard = usize::from(shard);
-                    let peer = self.member_id_of(core, node);
-                    if self.broken[core].contains(&(peer, shard)) {
-                        let unsent = (core, Unsent::To(node));
-                        if !self.unsent.contains(&unsent) {
-                            self.unsent.push_back(unsent);
-                        }
-                        continue;
-                    }
-                    let frame = self.requests.entry((core, address, shard, peer)).or_default();
-                    message::push_request(ask, &mutation, &mut frame.messages);
-                }
-                CoreEffect::Command { to: Peer { node, address, shard }, id, entry } => {
-                    let shard = usize::from(shard);
-                    let peer = self.member_id_of(core, node);
-                    if self.broken[core].contains(&(peer, shard)) {
-                        self.unsent.push_back((core, Unsent::Command(id)));
-                        continue;
-                    }
-                    let frame = self.requests.entry((core, address, shard, peer)).or_default();
-                    frame.commands.extend_from_slice(&entry);
-                }
-                CoreEffect::Response { link, reply, record } => {
-                    let record = record.as_deref().unwrap_or_default();
-                    message::push_reply(reply, record, &mut self.reply_frame(link).messages);
-                }
-                CoreEffect::CommandReply { link, entry } => {
-                    self.reply_frame(link).commands.extend_from_slice(&entry);
-                }
-                CoreEffect::CaughtUp => self.updates.push_back(MemberUpdate::CaughtUp { core }),
-                CoreEffect::Filled(filled) => self.updates.push_back(MemberUpdate::Filled(filled)),
-                CoreEffect::DataLossSuspected(store) => {
-                    self.effects.push(Effect::DataLossSuspected(store));
-                }
-                CoreEffect::Settled(settled) => {
-                    self.updates.push_back(MemberUpdate::Settled { core, settled });
-                }
+                CoreEffect::Replication(output) => self.on_replication_output(core, output),
                 CoreEffect::Replied { tag, reply } => self.end(core, tag, End::Replied(reply)),
                 CoreEffect::Called { tag, result } => self.end(core, tag, End::Called(result)),
             }
         }
     }
 
+    fn on_replication_output(&mut self, core: usize, output: ReplicationOutput) {
+        match output {
+            ReplicationOutput::PeerRequest { to, ask, mutation } => {
+                let unsent = (core, Unsent::To(to.node));
+                if let Some(frame) = self.request_frame(core, to) {
+                    message::push_request(ask, &mutation, &mut frame.messages);
+                } else if !self.unsent.contains(&unsent) {
+                    self.unsent.push_back(unsent);
+                }
+            }
+            ReplicationOutput::Command { to, id, entry } => match self.request_frame(core, to) {
+                Some(frame) => frame.commands.extend_from_slice(&entry),
+                None => self.unsent.push_back((core, Unsent::Command(id))),
+            },
+            ReplicationOutput::Response { link, reply, record } => {
+                let record = record.as_deref().unwrap_or_default();
+                message::push_reply(reply, record, &mut self.reply_frame(link).messages);
+            }
+            ReplicationOutput::CommandReply { link, entry } => {
+                self.reply_frame(link).commands.extend_from_slice(&entry);
+            }
+            ReplicationOutput::CaughtUp { .. } => {
+                self.updates.push_back(MemberUpdate::CaughtUp { core });
+            }
+            ReplicationOutput::Filled(filled) => {
+                self.updates.push_back(MemberUpdate::Filled(filled));
+            }
+            ReplicationOutput::Settled(settled) => {
+                self.updates.push_back(MemberUpdate::Settled { core, settled });
+            }
+            ReplicationOutput::DataLossSuspected(store) => {
+                self.effects.push(Effect::DataLossSuspected(store));
+            }
+            ReplicationOutput::Traced(_) => {}
+        }
+    }
+
     fn end(&mut self, core: usize, tag: u64, end: End) {
-        let epoch = self.cores[core].coordinator().view().map_or(0, |view| view.topology.epoch);
+        let view = self.cores[core].replication().coordinator().view();
+        let epoch = view.map_or(0, |it| it.topology.epoch);
         self.effects.push(Effect::Completed { tag, end, epoch });
     }
 
-    fn reply_frame(&mut self, link: u32) -> &mut Frame {
-        self.replies.entry(self.routes[link as usize]).or_default()
+    /// Returns the outgoing frame for a peer's shard, or `None` if the connection is broken.
+    fn request_frame(&mut self, core: usize, to: Place) -> Option<&mut Frame> {
+        let (peer, shard) = (self.member_id_of(core, to.node), usize::from(to.shard));
+        if self.broken[core].contains(&(peer, shard)) {
+            return None;
+        }
+        Some(self.requests.entry((core, to.address, shard, peer)).or_default())
+    }
+
+    fn reply_frame(&mut self, link: LinkId) -> &mut Frame {
+        self.replies.entry(self.routes[link.0 as usize]).or_default()
     }
 
     fn update_peak(&mut self) {

@@ -14,8 +14,8 @@ impl Report {
         self.add(counter, 1);
     }
 
-    /// Adds `amount` to a counter.
     pub(super) fn add(&mut self, counter: &str, amount: u64) {
+        // Avoids allocating the name on this hot path, as `entry` would.
         match self.counts.get_mut(counter) {
             Some(count) => *count += amount,
             None => {

@@ -75,11 +75,13 @@ impl World {
         let is_started = process.is_some_and(|it| it.request(0, index as u64, &args, level));
         let operation = &mut self.history.operations[index];
         if is_started {
-            (operation.node, operation.outcome) = (node, OpOutcome::None);
-            (operation.completed, operation.before) = (None, None);
+            operation.node = node;
+            operation.outcome = OpOutcome::None;
+            operation.completed = None;
+            operation.before = None;
             self.history.retries.insert(index, count + 1);
             self.history.pending.insert(index);
-            self.report.count("operations: repeated with their id");
+            self.report.count("operations: idempotent retries");
             self.run_iteration(node);
         } else if operation.outcome == OpOutcome::NotApplied {
             // "Not applied" refers only to the last attempt. An earlier one may have been applied.

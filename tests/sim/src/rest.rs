@@ -14,7 +14,6 @@ pub(super) struct IdleState {
 }
 
 impl IdleState {
-    /// Returns `true` if the core has work.
     pub(super) fn has_work(&self, now: Instant) -> bool {
         let is_due = self.due_at.is_some_and(|at| at <= now);
         self.is_dirty || is_due || !self.disks.iter().all(SimulatedDisk::is_quiet)

@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use gridkv_cluster::{Instant, Version};
+use gridkv_cluster::{Instant, Version, member};
 use gridkv_storage::disk::{Faults, Image, SimulatedDisk};
 
 use super::event::Event;
@@ -39,20 +39,20 @@ pub(super) struct Copy {
 }
 
 impl World {
-    /// Returns a copy of a node's disks.
     pub(super) fn copy_of(&self, node: usize) -> Option<Copy> {
-        let it = &self.nodes[node];
+        let host = &self.nodes[node];
         // A node that was alone when the copy was taken has no peer to query (seed 0x5a0b99).
         let knows_others = |process: &&Process| {
             process.topology().is_some_and(|topology| topology.members.len() > 1)
         };
-        let process = it.process.as_ref().filter(|_| !it.disks.is_empty()).filter(knows_others)?;
+        let process =
+            host.process.as_ref().filter(|_| !host.disks.is_empty()).filter(knows_others)?;
         Some(Copy {
             node,
-            store: it.store,
+            store: host.store,
             runs: self.nodes.iter().map(|it| it.run).collect(),
-            durable_state: it.durable_state.clone(),
-            images: it.disks.iter().map(SimulatedDisk::snapshot_image).collect(),
+            durable_state: host.durable_state.clone(),
+            images: host.disks.iter().map(SimulatedDisk::snapshot_image).collect(),
             latest: process.latest(),
             deadline: self.now + Duration::from_secs(8),
         })
@@ -88,17 +88,17 @@ impl World {
     /// Restarts a node with an older copy of its disks.
     pub(super) fn restore_disks(&mut self, copy: Copy) {
         let node = copy.node;
-        self.report.count("nodes set back");
-        self.stop(node, false);
-        let it = &mut self.nodes[node];
+        self.report.count("rollbacks");
+        self.kill_process(node);
+        let host = &mut self.nodes[node];
         let disk = |(shard, image): (usize, &Image)| {
-            let seed = seed_of(it.run, "disk set back", (node as u64) << 32 | shard as u64);
+            let seed = seed_of(host.run, "disk set back", (node as u64) << 32 | shard as u64);
             SimulatedDisk::from_image(seed, Faults::NONE, image)
         };
-        it.disks = copy.images.iter().enumerate().map(disk).collect();
-        it.durable_state = copy.durable_state;
-        it.is_rolled_back = true;
-        self.loss_tracker.lose(self.now, node, it.own);
+        host.disks = copy.images.iter().enumerate().map(disk).collect();
+        host.durable_state = copy.durable_state;
+        host.is_rolled_back = true;
+        self.loss_tracker.lose(self.now, node, host.own);
         self.schedule_start(node, 60);
     }
 
@@ -120,16 +120,16 @@ impl World {
 
     /// Handles a node's discovery that its store has lost data.
     pub(super) fn on_data_loss_suspected(&mut self, node: usize, store: u64) {
-        let it = &mut self.nodes[node];
-        if it.store != store {
+        let host = &mut self.nodes[node];
+        if host.store != store {
             // Another core has already reported the loss.
             return;
         }
-        assert!(std::mem::take(&mut it.is_rolled_back), "node {node} doubts a store that has all");
-        it.store += 1 << 20;
-        let (store, now) = (it.store, self.node_now(node));
-        self.report.count("stores that were found to be set back");
-        let process = self.nodes[node].process.as_mut().expect("the node is running");
-        process.on_member(now, gridkv_cluster::member::Input::DataLossSuspected(store));
+        assert!(std::mem::take(&mut host.is_rolled_back), "n{node} falsely suspects data loss");
+        host.change_store_id();
+        let input = member::Input::DataLossSuspected(host.store);
+        let now = self.node_now(node);
+        self.report.count("rollbacks detected");
+        self.process_mut(node).on_member(now, input);
     }
 }

@@ -19,21 +19,21 @@ impl World {
     pub(super) fn rot(&mut self) {
         let mut rng = stream(self.options.seed, "rot");
         let node = self.corrupted_node().unwrap_or_else(|| rng.usize(..self.nodes.len()));
-        let it = &self.nodes[node];
+        let host = &self.nodes[node];
         if rng.u8(..3) == 0
-            && !it.disks.is_empty()
+            && !host.disks.is_empty()
             && self.has_other_replicas()
             && !self.has_wild_jumps()
         {
             if self.may_lose_data(node) && rng.bool() {
-                self.stop(node, false);
+                self.kill_process(node);
                 self.corrupt_at_rest(node, &mut rng);
                 self.start(node);
                 self.heal();
             } else {
-                self.corrupt_records(node, "records that rot", &mut rng);
+                self.corrupt_records(node, "records corrupted online", &mut rng);
             }
-        } else if !it.is_corrupted {
+        } else if !host.is_corrupted {
             return;
         }
         // Wait for the rest of the current scrub round and for the next one.
@@ -65,10 +65,10 @@ impl World {
     }
 
     fn corrupt_at_rest(&mut self, node: usize, rng: &mut fastrand::Rng) {
-        self.corrupt_records(node, "records that rot at rest", rng);
-        let it = &mut self.nodes[node];
-        it.is_corrupted = true;
-        self.loss_tracker.lose(self.now, node, it.own);
+        self.corrupt_records(node, "records corrupted at rest", rng);
+        let host = &mut self.nodes[node];
+        host.is_corrupted = true;
+        self.loss_tracker.lose(self.now, node, host.own);
     }
 
     /// Corrupts the latest records of some keys.
@@ -90,8 +90,7 @@ impl World {
 
     /// Returns `true` if every slot has at least two replicas.
     fn has_other_replicas(&self) -> bool {
-        let newest = self.running().filter_map(|(_, it)| it.topology()).max_by_key(|it| it.epoch);
-        newest.is_some_and(|it| it.slots.iter().all(|run| run.present.len() > 1))
+        self.newest_topology().is_some_and(|it| it.slots.iter().all(|run| run.present.len() > 1))
     }
 }
 

@@ -10,7 +10,7 @@ use gridkv_cluster::topology::{Change, Member, Topology, consensus};
 
 use super::event::Event;
 use super::network::member_of;
-use super::options::{Backend, Faults, Layout, Options};
+use super::options::{Backend, Options};
 use super::world::World;
 
 /// Time limit of each step.
@@ -43,31 +43,21 @@ pub struct Cost {
 /// Panics if a step does not complete in time.
 #[must_use]
 pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
-    let drawn = Options::draw(seed);
     let options = Options {
-        node_count: count + 1,
-        layouts: vec![Layout { shards: 1, cores: 1 }; count + 1],
-        replica_count: 3,
         backend: Backend::File,
-        faults: Faults::default(),
-        clock_spread: Duration::ZERO,
-        drift_ppm: 0,
         has_address_changes: false,
         has_read_leases: false,
         weight: WEIGHT,
         monotonic_ppm: 0,
-        persist_failure_percent: 0,
-        persist_slow_percent: 0,
-        repair_interval: Duration::from_secs(600),
         section_slots: 256,
-        ..drawn
+        ..Options::fault_free(seed, count + 1)
     };
     let mut world = World::new(options, None);
     let topology = balanced_topology(&world, count);
     let durable_state = consensus::durable_state_of(&topology);
-    world.nodes[..count]
-        .iter_mut()
-        .for_each(|node| node.durable_state = Some(durable_state.clone()));
+    for node in &mut world.nodes[..count] {
+        node.durable_state = Some(durable_state.clone());
+    }
     world.assume_committed(topology);
     let starts = step(&mut world, count, |world| {
         for node in 0..count {
@@ -78,9 +68,9 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
     let idle = step(&mut world, count, |world| world.run_for(IDLE_TIME));
     let joins = step(&mut world, count + 1, |world| world.start(count));
     let leaves = step(&mut world, count, |world| {
-        let (now, id) = (world.node_now(0), world.nodes[count / 2].id(count / 2));
+        let (now, id) = (world.node_now(0), world.member_id(count / 2));
         let process = world.nodes[0].process.as_mut().expect("the node is running");
-        process.order(now, Change::Leave(id.0, false), false);
+        process.order(now, Change::Leave { id: id.0, is_forced: false }, false);
         world.run_iteration(0);
     });
     [starts, idle, joins, leaves]
@@ -89,8 +79,11 @@ pub fn measure(seed: u64, count: usize) -> [Cost; 4] {
 /// Returns a fully balanced topology of the first `count` nodes.
 fn balanced_topology(world: &World, count: usize) -> Topology {
     let member = |node: usize| {
-        let it = &world.nodes[node];
-        Member { weight: it.weight, ..member_of(node, (it.id(node), it.address), it.store, 1) }
+        let host = &world.nodes[node];
+        Member {
+            weight: host.weight,
+            ..member_of(node, (host.id(node), host.address), host.store, 1)
+        }
     };
     let mut topology = Topology::first(7, super::TOKEN_SECRET, 3, member(0));
     let mut apply = |change: Change| {

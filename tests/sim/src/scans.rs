@@ -53,13 +53,9 @@ impl World {
         let millis_max = if self.key_scans.rng.u8(..16) == 0 { 1_000 } else { 30 };
         let pause = Duration::from_millis(self.key_scans.rng.u64(1..millis_max));
         self.after(pause, Event::Scan);
-        let new = || {
-            (
-                Scan { started_at: self.now, completed_at: self.now, returned: Vec::new() },
-                Token::MIN,
-            )
-        };
-        let (mut current, mut from) = self.key_scans.in_progress.take().unwrap_or_else(new);
+        let empty = Scan { started_at: self.now, completed_at: self.now, returned: Vec::new() };
+        let (mut current, mut from) =
+            self.key_scans.in_progress.take().unwrap_or((empty, Token::MIN));
         if let Some((node, mut step)) = self.key_scans.step.take().or_else(|| self.start_step(from))
         {
             if let Some((member, call)) = step.poll_call() {
@@ -88,8 +84,8 @@ impl World {
     fn start_step(&mut self, from: Token) -> Option<(usize, ReplicatedStep)> {
         let node = self.key_scans.rng.usize(..self.nodes.len());
         let state = self.cluster_state(node)?.clone();
-        let (quorums, budget) =
-            (Quorums { write: None, read: None }, self.key_scans.rng.usize(16..512));
+        let quorums = Quorums { write: None, read: None };
+        let budget = self.key_scans.rng.usize(16..512);
         Some((node, ReplicatedStep::by_token(state, quorums, from, budget, |_| true)))
     }
 

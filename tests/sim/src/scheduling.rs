@@ -16,17 +16,17 @@ impl World {
     /// completes now. Returns `true` if it did. Running full iterations for this would take most of
     /// the simulator's time.
     pub(super) fn wait_for_disks(&mut self, node: usize) -> bool {
-        let it = &mut self.nodes[node];
-        let is_due = it.due_at.is_some_and(|at| at <= self.now);
-        let is_busy = it.disks.iter().any(|disk| disk.in_flight_count() > 0);
-        let is_running = it.process.is_some();
-        if !is_running || is_due || !is_busy || it.disks.iter().any(SimulatedDisk::is_ending) {
+        let host = &mut self.nodes[node];
+        let is_due = host.due_at.is_some_and(|at| at <= self.now);
+        let is_busy = host.has_disk_io();
+        let is_running = host.process.is_some();
+        if !is_running || is_due || !is_busy || host.disks.iter().any(SimulatedDisk::is_ending) {
             return false;
         }
-        it.disks.iter().for_each(SimulatedDisk::pass);
+        host.disks.iter().for_each(SimulatedDisk::pass);
         let step = self.now + self.options.disk_step;
-        let at = it.due_at.map_or(step, |due| due.min(step));
-        it.wake_at = Some(at);
+        let at = host.due_at.map_or(step, |due| due.min(step));
+        host.wake_at = Some(at);
         self.at(at, Event::Wake { node });
         true
     }
@@ -43,24 +43,23 @@ impl World {
         if has_replied {
             self.fail_after_reply(node);
         }
-        let it = &mut self.nodes[node];
-        let Some(process) = &it.process else { return };
+        let host = &mut self.nodes[node];
+        let Some(process) = &host.process else { return };
         if process.member.state().is_some_and(|state| state.replica_state != ReplicaState::Frozen) {
-            it.served_at = self.now;
+            host.served_at = self.now;
         }
         let is_failed = process.has_failed();
-        let is_busy = it.disks.iter().any(|disk| disk.in_flight_count() > 0);
-        let step = is_busy.then(|| self.now + self.options.disk_step);
-        let due = process.due_at().map(|at| it.true_time(at));
-        it.due_at = due;
+        let step = host.has_disk_io().then(|| self.now + self.options.disk_step);
+        let due = process.due_at().map(|at| host.true_time(at));
+        host.due_at = due;
         let is_late = due.is_some_and(|at| at <= self.now);
-        it.late_count = if is_late { it.late_count + 1 } else { 0 };
-        assert!(it.late_count < LATE_COUNT_MAX, "n{node} never rests: something stays due");
+        host.late_count = if is_late { host.late_count + 1 } else { 0 };
+        assert!(host.late_count < LATE_COUNT_MAX, "n{node} is busy-looping on an expired deadline");
         let due = [due, step].into_iter().flatten().min();
         if let Some(at) = due.map(|at| at.max(self.now + Duration::from_micros(1)))
-            && it.wake_at.is_none_or(|set| at < set)
+            && host.wake_at.is_none_or(|set| at < set)
         {
-            it.wake_at = Some(at);
+            host.wake_at = Some(at);
             self.at(at, Event::Wake { node });
         }
         self.check_recovery(node);

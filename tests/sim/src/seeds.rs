@@ -39,17 +39,17 @@ fn run_all(
     let failed: Mutex<Option<Failure>> = Mutex::new(None);
     let totals = Mutex::new((Report::default(), 0));
     let work = || {
-        while failed.lock().expect("the mutex is not poisoned").is_none() {
-            let Some(seed) = seeds.lock().expect("the mutex is not poisoned").next() else {
+        while failed.lock().unwrap().is_none() {
+            let Some(seed) = seeds.lock().unwrap().next() else {
                 return;
             };
             match run(seed) {
                 Ok(done) => {
-                    let mut totals = totals.lock().expect("the mutex is not poisoned");
+                    let mut totals = totals.lock().unwrap();
                     totals.0.merge(&done.report);
                     totals.1 += 1;
                 }
-                Err(failure) => *failed.lock().expect("the mutex is not poisoned") = Some(failure),
+                Err(failure) => *failed.lock().unwrap() = Some(failure),
             }
         }
     };
@@ -59,11 +59,10 @@ fn run_all(
             scope.spawn(work);
         }
     });
-    if let Some(Failure { seed, reason }) = failed.into_inner().expect("the mutex is not poisoned")
-    {
+    if let Some(Failure { seed, reason }) = failed.into_inner().unwrap() {
         panic!("seed {seed:#x}: {reason}");
     }
-    totals.into_inner().expect("the mutex is not poisoned")
+    totals.into_inner().unwrap()
 }
 
 /// Returns a number derived from the current commit hash.

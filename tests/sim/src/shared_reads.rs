@@ -56,18 +56,15 @@ impl SharedReads {
             return core.publish(Key { bytes: key, token }, Level::One);
         };
         if let Some(replication) = &core.replication {
-            let is_replica = replication
-                .coordinator()
-                .view()
-                .and_then(|view| view.local_replica(token))
-                .is_some();
+            let view = replication.coordinator().view();
+            let is_replica = view.and_then(|it| it.local_replica(token)).is_some();
             let is_serving =
                 matches!(replication.replica_state(), ReplicaState::Serving | ReplicaState::Frozen);
-            assert!(is_replica && is_serving, "a thread reads a copy that does not count");
-            assert!(replication.serves_alone(token), "a thread reads what its core would not");
+            assert!(is_replica && is_serving, "shared read from a non-serving replica");
+            assert!(replication.serves_alone(token), "shared read that the core would not serve");
         }
         let store = core.shards.of(token).store_mut();
-        let is_same = match hit.value().expect("nothing is written meanwhile") {
+        let is_same = match hit.value().expect("there is no concurrent writer") {
             // A value that has expired may still be stored.
             None => store.peek(token, key, WallTime::MAX) == Lookup::Absent,
             Some(value) => match store.accepted(token, key) {
@@ -78,6 +75,6 @@ impl SharedReads {
                 other => other == Accepted::OnDisk(hit.version),
             },
         };
-        assert!(is_same, "a thread reads a record that its store does not have");
+        assert!(is_same, "shared read differs from the store");
     }
 }

@@ -7,140 +7,56 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use super::options::Options;
+use super::options::{Layout, Mail, Options};
 
 /// Maximum number of reruns of a failing seed.
 const TRY_COUNT_MAX: usize = 80;
 
-/// A part of a run that can be turned off.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[expect(missing_docs, reason = "each variant is named after the option that it disables")]
-pub enum Feature {
-    Crash,
-    Bounce,
-    Erase,
-    Pause,
-    Partition,
-    Reset,
-    HalfOpen,
-    Stall,
-    Deaf,
-    Jump,
-    WildJump,
-    Disk,
-    SlowDisk,
-    Flush,
-    Expiry,
-    Held,
-    Loss,
-    Damage,
-    Weak,
-    Early,
-    Hasty,
-    Clocks,
-    Cores,
-    Mail,
-    Keeps,
-    Majority,
-    Change,
-    RollBack,
-    Outage,
-    Moves,
-    PowerCut,
-    Missed,
-    Backup,
-    Zones,
-}
+type Disable = fn(&mut Options);
 
-impl Feature {
-    const ALL: [Self; 34] = [
-        Self::Crash,
-        Self::Bounce,
-        Self::Erase,
-        Self::Pause,
-        Self::Partition,
-        Self::Reset,
-        Self::HalfOpen,
-        Self::Stall,
-        Self::Deaf,
-        Self::Jump,
-        Self::WildJump,
-        Self::Disk,
-        Self::SlowDisk,
-        Self::Flush,
-        Self::Expiry,
-        Self::Held,
-        Self::Loss,
-        Self::Damage,
-        Self::Weak,
-        Self::Early,
-        Self::Hasty,
-        Self::Clocks,
-        Self::Cores,
-        Self::Mail,
-        Self::Keeps,
-        Self::Majority,
-        Self::Change,
-        Self::RollBack,
-        Self::Outage,
-        Self::Moves,
-        Self::PowerCut,
-        Self::Missed,
-        Self::Backup,
-        Self::Zones,
-    ];
-
-    /// Returns the feature's command-line name.
-    fn name(self) -> String {
-        format!("{self:?}").to_lowercase()
-    }
-
-    fn turn_off(self, options: &mut Options) {
-        let (faults, network) = (&mut options.faults, &mut options.network);
-        match self {
-            Self::Crash => faults.crash = None,
-            Self::Bounce => faults.bounce = None,
-            Self::Erase => faults.erase = None,
-            Self::Pause => faults.pause = None,
-            Self::Partition => faults.partition = None,
-            Self::Reset => faults.reset = None,
-            Self::HalfOpen => faults.half_open = None,
-            Self::Stall => faults.stall = None,
-            Self::Deaf => faults.deaf = None,
-            Self::Jump => faults.jump = None,
-            Self::WildJump => faults.wild_jump = None,
-            Self::Disk => faults.disk = None,
-            Self::SlowDisk => faults.slow_disk = None,
-            Self::Flush => faults.flush = None,
-            Self::Expiry => options.has_expiry = false,
-            Self::Held => network.delayed_permille = 0,
-            Self::Loss => (network.loss_permille, network.duplicate_permille) = (0, 0),
-            Self::Damage => network.damage_per_100k = 0,
-            Self::Weak => options.weak_percent = 0,
-            Self::Early => options.has_early_faults = false,
-            Self::Hasty => options.has_early_clients = false,
-            Self::Clocks => (options.clock_spread, options.drift_ppm) = (Duration::ZERO, 0),
-            Self::Cores => options.layouts.iter_mut().for_each(|it| (it.shards, it.cores) = (1, 1)),
-            Self::Keeps => (options.persist_failure_percent, options.persist_slow_percent) = (0, 0),
-            Self::Majority => options.tests_majority = false,
-            Self::Change => faults.change = None,
-            Self::RollBack => faults.roll_back = None,
-            Self::Outage => faults.outage = None,
-            Self::PowerCut => faults.power_cut = None,
-            Self::Missed => faults.missed = None,
-            Self::Backup => faults.backup = None,
-            Self::Zones => options.has_zones = false,
-            Self::Moves => options.has_address_changes = false,
-            Self::Mail => (options.mail.delay_max, options.mail.capacity) = (Duration::ZERO, 1_024),
-        }
-    }
-}
+/// The parts of a run that can be disabled, by command-line name, in the order they are tried.
+const FEATURES: &[(&str, Disable)] = &[
+    ("crash", |it| it.faults.crash = None),
+    ("bounce", |it| it.faults.bounce = None),
+    ("erase", |it| it.faults.erase = None),
+    ("pause", |it| it.faults.pause = None),
+    ("partition", |it| it.faults.partition = None),
+    ("reset", |it| it.faults.reset = None),
+    ("halfopen", |it| it.faults.half_open = None),
+    ("stall", |it| it.faults.stall = None),
+    ("deaf", |it| it.faults.deaf = None),
+    ("jump", |it| it.faults.jump = None),
+    ("wildjump", |it| it.faults.wild_jump = None),
+    ("disk", |it| it.faults.disk = None),
+    ("slowdisk", |it| it.faults.slow_disk = None),
+    ("flush", |it| it.faults.flush = None),
+    ("expiry", |it| it.has_expiry = false),
+    ("held", |it| it.network.delayed_permille = 0),
+    ("loss", |it| (it.network.loss_permille, it.network.duplicate_permille) = (0, 0)),
+    ("damage", |it| it.network.damage_per_100k = 0),
+    ("weak", |it| it.weak_percent = 0),
+    ("early", |it| it.has_early_faults = false),
+    ("hasty", |it| it.has_early_clients = false),
+    ("clocks", |it| (it.clock_spread, it.drift_ppm) = (Duration::ZERO, 0)),
+    ("cores", |it| it.layouts.fill(Layout { shards: 1, cores: 1 })),
+    ("mail", |it| it.mail = Mail { delay_max: Duration::ZERO, capacity: 1_024 }),
+    ("keeps", |it| (it.persist_failure_percent, it.persist_slow_percent) = (0, 0)),
+    ("majority", |it| it.tests_majority = false),
+    ("change", |it| it.faults.change = None),
+    ("rollback", |it| it.faults.roll_back = None),
+    ("outage", |it| it.faults.outage = None),
+    ("moves", |it| it.has_address_changes = false),
+    ("powercut", |it| it.faults.power_cut = None),
+    ("missed", |it| it.faults.missed = None),
+    ("backup", |it| it.faults.backup = None),
+    ("zones", |it| it.has_zones = false),
+];
 
 /// The parts of a run that are turned off or reduced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reduction {
-    /// Features that are turned off.
-    pub without: BTreeSet<Feature>,
+    /// Names of the disabled features.
+    pub without: BTreeSet<&'static str>,
     /// Duration of the fault phase, in milliseconds.
     pub trouble_ms: Option<u64>,
     /// Number of keys.
@@ -154,7 +70,9 @@ impl Reduction {
     #[must_use]
     pub fn options(&self, seed: u64) -> Options {
         let mut options = Options::draw(seed);
-        self.without.iter().for_each(|feature| feature.turn_off(&mut options));
+        for (_, disable) in FEATURES.iter().filter(|(name, _)| self.without.contains(name)) {
+            disable(&mut options);
+        }
         options.fault_duration =
             self.trouble_ms.map_or(options.fault_duration, Duration::from_millis);
         options.key_count = self.key_count.unwrap_or(options.key_count);
@@ -162,15 +80,11 @@ impl Reduction {
         options
     }
 
-    /// Parses a comma-separated list of feature names.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message with the unknown name and all valid names.
-    pub fn without(names: &str) -> Result<BTreeSet<Feature>, String> {
+    /// Parses a comma-separated list of feature names. The error lists the valid ones.
+    pub fn parse_features(names: &str) -> Result<BTreeSet<&'static str>, String> {
+        let all: Vec<&'static str> = FEATURES.iter().map(|(name, _)| *name).collect();
         let feature = |name: &str| {
-            let found = Feature::ALL.into_iter().find(|it| it.name() == name);
-            let all: Vec<String> = Feature::ALL.into_iter().map(Feature::name).collect();
+            let found = all.iter().copied().find(|it| *it == name);
             found.ok_or_else(|| {
                 format!("unknown feature {name}; expected one of {}", all.join(", "))
             })
@@ -182,7 +96,7 @@ impl Reduction {
 impl fmt::Display for Reduction {
     /// Formats the reduction as command-line arguments.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<String> = self.without.iter().map(|it| it.name()).collect();
+        let names: Vec<&str> = self.without.iter().copied().collect();
         if !names.is_empty() {
             write!(f, " --without {}", names.join(","))?;
         }
@@ -211,7 +125,8 @@ pub fn kind_of(reason: &str) -> String {
 /// failure message, if any.
 pub(super) fn shrink(
     seed: u64,
-    (from, reason): (&Reduction, &str),
+    from: &Reduction,
+    reason: &str,
     run: impl Fn(&Reduction) -> Option<String>,
 ) -> Reduction {
     let mut minimal = from.clone();
@@ -221,7 +136,7 @@ pub(super) fn shrink(
         tries += 1;
         tries <= TRY_COUNT_MAX && run(candidate).is_some_and(|reason| kind_of(&reason) == kind)
     };
-    for feature in Feature::ALL {
+    for &(feature, _) in FEATURES {
         let mut candidate = minimal.clone();
         candidate.without.insert(feature);
         let is_smaller =
@@ -232,27 +147,23 @@ pub(super) fn shrink(
     }
     loop {
         let options = minimal.options(seed);
-        let millis = u64::try_from(options.fault_duration.as_millis()).expect("it is short");
-        let mut candidates = Vec::new();
+        let millis = options.fault_duration.as_millis() as u64;
+        let durations =
+            [millis / 2, millis * 3 / 4, millis * 9 / 10].into_iter().filter(|it| *it > 50);
         let fewer = |count: usize| {
-            [1, count / 2, count - count.min(1)]
+            [1, count / 2, count.saturating_sub(1)]
                 .into_iter()
-                .filter(move |it| *it > 0 && *it < count)
+                .filter(move |it| (1..count).contains(it))
         };
-        candidates.extend(
-            [millis / 2, millis * 3 / 4, millis * 9 / 10]
-                .into_iter()
-                .filter(|it| *it > 50)
-                .map(|it| Reduction { trouble_ms: Some(it), ..minimal.clone() }),
-        );
-        candidates.extend(
-            fewer(options.key_count).map(|it| Reduction { key_count: Some(it), ..minimal.clone() }),
-        );
-        candidates.extend(
-            fewer(options.client_count)
-                .map(|it| Reduction { client_count: Some(it), ..minimal.clone() }),
-        );
-        let Some(next) = candidates.into_iter().find(|it| fails(it)) else { return minimal };
+        let with_duration = |ms| Reduction { trouble_ms: Some(ms), ..minimal.clone() };
+        let with_keys = |count| Reduction { key_count: Some(count), ..minimal.clone() };
+        let with_clients = |count| Reduction { client_count: Some(count), ..minimal.clone() };
+        let next = durations
+            .map(with_duration)
+            .chain(fewer(options.key_count).map(with_keys))
+            .chain(fewer(options.client_count).map(with_clients))
+            .find(|it| fails(it));
+        let Some(next) = next else { return minimal };
         minimal = next;
     }
 }
@@ -261,19 +172,18 @@ pub(super) fn shrink(
 mod tests {
     use super::*;
 
-    /// Shrinking removes everything that the failure does not depend on.
     #[test]
     fn shrinking_drops_needless_features() {
         let needs = |it: &Reduction| {
             let options = it.options(5);
             let is_long = options.fault_duration >= Duration::from_millis(700);
-            let fails = is_long && !it.without.contains(&Feature::Mail) && options.key_count > 2;
+            let fails = is_long && !it.without.contains("mail") && options.key_count > 2;
             fails.then(|| "key-7 is gone: 3".to_owned())
         };
         let from = Reduction::default();
         assert!(needs(&from).is_some(), "{:?}", from.options(5));
-        let minimal = shrink(5, (&from, "key-1 is gone: 2"), needs);
-        assert!(!minimal.without.contains(&Feature::Mail));
+        let minimal = shrink(5, &from, "key-1 is gone: 2", needs);
+        assert!(!minimal.without.contains("mail"));
         let options = minimal.options(5);
         assert_eq!((options.key_count, options.client_count), (3, 1));
         assert!(options.fault_duration < Duration::from_millis(1_000), "{options:?}");
@@ -282,9 +192,9 @@ mod tests {
 
     #[test]
     fn reduction_formats_as_command_line() {
-        let without = Reduction::without("flush,weak").unwrap();
+        let without = Reduction::parse_features("flush,weak").unwrap();
         let reduction = Reduction { without, trouble_ms: Some(70), ..Reduction::default() };
         assert_eq!(reduction.to_string(), " --without flush,weak --trouble-ms 70");
-        assert!(Reduction::without("rain").is_err());
+        assert!(Reduction::parse_features("rain").is_err());
     }
 }

@@ -2,12 +2,10 @@
 
 use std::time::Duration;
 
-use gridkv_cluster::{TokenKey, WallTime};
+use gridkv_cluster::{ShardRange, TokenKey};
 use gridkv_storage::disk::{SharedSpace, SimulatedDisk};
-use gridkv_storage::file::{FileStorage, OpenFailure, Setup, ShardCopy};
-use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Storage, Tombstones};
-
-use crate::driver::range_of;
+use gridkv_storage::file::{Setup, ShardCopy};
+use gridkv_storage::{Durability, Eviction, Options, Tombstones};
 
 /// A shard of a node.
 #[derive(Clone, Copy)]
@@ -23,25 +21,6 @@ pub(super) struct Shard {
 const SEGMENT_BYTES: u32 = 1 << 17;
 /// Duration of one complete scrub pass.
 pub(super) const SCRUB_INTERVAL: Duration = Duration::from_secs(10);
-
-/// Opens an in-memory store for a shard.
-pub(super) fn in_memory(shard: Shard, seed: u64) -> Box<dyn Storage> {
-    Box::new(MemoryStorage::new(&options(shard, seed)))
-}
-
-/// Opens a disk-backed store for a shard.
-pub(super) fn on_disk(
-    shard: Shard,
-    disk: SimulatedDisk,
-    (cache_bytes_max, durability): (u64, Durability),
-    seed: u64,
-    (now, is_corrupted): (WallTime, bool),
-) -> Result<Box<dyn Storage>, OpenFailure> {
-    let setup = setup(cache_bytes_max, durability);
-    let (store, recovered) = FileStorage::open(disk, setup, &options(shard, seed), now)?;
-    assert!(recovered.damages.is_empty() || is_corrupted, "{:?}", recovered.damages);
-    Ok(Box::new(store))
-}
 
 /// Wraps a copy of a shard's WAL so that it can be restored.
 pub(super) fn copy(shard: Shard, disk: SimulatedDisk) -> ShardCopy<SimulatedDisk> {
@@ -66,7 +45,7 @@ pub(super) fn options(Shard { index, count, has_own_key }: Shard, seed: u64) -> 
         } else {
             crate::token_key()
         },
-        range: range_of(index, count),
+        range: ShardRange::new(index, count),
         disk: None,
         memory_bytes_max: None,
         eviction: Eviction::Refuse,

@@ -28,14 +28,10 @@ impl Trace {
         Self { hash: 0, file, bytes_left: BYTES_MAX }
     }
 
-    /// Adds an event to the hash.
-    pub(super) fn record(&mut self, now: Instant, numbers: [u64; 3]) {
-        let mut bytes = [0; 32];
-        bytes[..8].copy_from_slice(&now.as_nanos().to_le_bytes());
-        for (index, number) in numbers.iter().enumerate() {
-            bytes[8 * (index + 1)..][..8].copy_from_slice(&number.to_le_bytes());
-        }
-        self.hash = xxh3_64_with_seed(&bytes, self.hash);
+    /// Adds an event to the hash, as its kind (unique per call site), its node, and a detail.
+    pub(super) fn record(&mut self, now: Instant, [kind, node, detail]: [u64; 3]) {
+        let words = [now.as_nanos(), kind, node, detail].map(u64::to_le_bytes);
+        self.hash = xxh3_64_with_seed(words.as_flattened(), self.hash);
     }
 
     /// Writes a description of an event to the log, if logging is enabled.
@@ -44,19 +40,13 @@ impl Trace {
             return;
         }
         let Some(file) = &mut self.file else { return };
-        let nanos = now.as_nanos();
-        let line = format!(
-            "{:>4}.{:06} {}\n",
-            nanos / 1_000_000_000,
-            nanos / 1_000 % 1_000_000,
-            describe()
-        );
+        let micros = now.as_nanos() / 1_000;
+        let line = format!("{:>4}.{:06} {}\n", micros / 1_000_000, micros % 1_000_000, describe());
         self.bytes_left = self.bytes_left.saturating_sub(line.len());
         // Errors while writing the log are ignored.
         let _ = file.write_all(line.as_bytes());
     }
 
-    /// Returns `true` if logging is enabled.
     pub(super) const fn is_on(&self) -> bool {
         self.file.is_some()
     }

@@ -7,15 +7,16 @@
 //! - A paused node receives no events. It receives the accumulated events when it resumes.
 //! - Data in a process's memory is lost when the process stops.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_cluster::identity::Sender;
 use gridkv_cluster::member;
+use gridkv_cluster::topology::Topology;
 use gridkv_cluster::topology::consensus::{Request, Response};
 use gridkv_cluster::wire::message::{self, Message};
 use gridkv_cluster::wire::{VERSION, VERSION_MIN};
@@ -27,13 +28,13 @@ use super::backup::Backups;
 use super::changes::Departure;
 use super::clients::Clients;
 use super::effect::{Effect, Frame, Route};
-use super::event::{Control, Event, Scheduled};
+use super::event::{Control, Event};
 use super::history::History;
 use super::injector::{FaultInjector, Heal};
 use super::lifecycle::new_disks;
 use super::loss_tracker::LossTracker;
-use super::network::{Network, Sent, USER_TIMEOUT, first_address};
-use super::options::{Backend, Options};
+use super::network::{ConnectionId, Network, REPLIES, REQUESTS, Sent, USER_TIMEOUT, first_address};
+use super::options::Options;
 use super::process::{Port, Process};
 use super::properties::monitor::Monitor;
 use super::properties::quorums_count_only_valid_replies;
@@ -46,6 +47,7 @@ use crate::scans::Scans;
 pub(super) const WALL_START: u64 = 1_700_000_000_000;
 /// Maximum number of datagrams queued for a paused node. Further ones are dropped.
 const BACKLOG_MAX: usize = 200;
+const MILLION: u64 = 1_000_000;
 
 /// A node: the state that outlives its processes.
 pub(super) struct Node {
@@ -83,8 +85,6 @@ pub(super) struct Node {
     pub(super) served_at: Instant,
     /// Number of consecutive iterations after which work was still due.
     pub(super) late_count: u32,
-    /// Set while its start is scheduled.
-    pub(super) is_starting: bool,
     /// Set if its WAL has failed and its restart is scheduled.
     pub(super) has_failed_wal: bool,
     pub(super) wal_failed_at: Instant,
@@ -105,7 +105,24 @@ impl Node {
         std::mem::replace(&mut self.version, VERSION) < VERSION
     }
 
-    /// Clears the injected faults of its disks.
+    pub(super) const fn is_available(&self) -> bool {
+        self.process.is_some() && !self.is_paused
+    }
+
+    pub(super) fn has_disk_io(&self) -> bool {
+        self.disks.iter().any(|disk| disk.in_flight_count() > 0)
+    }
+
+    /// Assigns a new store ID after data loss. The low bits keep the IDs of nodes distinct.
+    pub(super) const fn change_store_id(&mut self) {
+        self.store += 1 << 20;
+    }
+
+    /// Returns the earliest true time at which the node's monotonic clock shows `at`.
+    pub(super) fn true_time(&self, at: Instant) -> Instant {
+        scaled(at, MILLION, MILLION + self.monotonic_ppm)
+    }
+
     pub(super) fn clear_disk_faults(&self) {
         self.disks.iter().for_each(|disk| disk.set_faults(DiskFaults::NONE));
     }
@@ -113,8 +130,7 @@ impl Node {
 
 /// Returns the index of the machine that a member ID belongs to.
 pub(super) fn node_of(id: MemberId) -> usize {
-    let number = (id.0 & ((1 << 40) - 1)) / 1_000_003;
-    usize::try_from(number).expect("few nodes")
+    ((id.0 & ((1 << 40) - 1)) / 1_000_003) as usize
 }
 
 /// The whole simulation.
@@ -136,7 +152,8 @@ pub(super) struct World {
     pub(super) monitor: Monitor,
     pub(super) report: Report,
     pub(super) trace: Trace,
-    queue: BinaryHeap<Reverse<Scheduled>>,
+    /// Scheduled events, by time and sequence number.
+    queue: BTreeMap<(Instant, u64), Event>,
     event_count: u64,
 }
 
@@ -161,7 +178,7 @@ impl World {
             monitor: Monitor::default(),
             report: Report::default(),
             trace: Trace::new(log),
-            queue: BinaryHeap::new(),
+            queue: BTreeMap::new(),
             event_count: 0,
             options,
         }
@@ -173,33 +190,32 @@ impl World {
 
     pub(super) fn at(&mut self, at: Instant, event: Event) {
         self.event_count += 1;
-        let at = at.max(self.now);
-        self.queue.push(Reverse(Scheduled { at, number: self.event_count, event }));
+        self.queue.insert((at.max(self.now), self.event_count), event);
     }
 
     /// Returns the time according to a node's clocks.
     pub(super) fn node_now(&self, node: usize) -> Now {
-        let it = &self.nodes[node];
-        let millis = i64::try_from(self.now.as_nanos() / 1_000_000).expect("a run is short");
-        let wall = WALL_START as i64 + millis + millis * it.clock_ppm / 1_000_000 + it.clock_ms;
-        let at = scaled(self.now, MILLION + it.monotonic_ppm, MILLION);
+        let host = &self.nodes[node];
+        let millis = (self.now.as_nanos() / 1_000_000) as i64;
+        let wall = WALL_START as i64 + millis + millis * host.clock_ppm / 1_000_000 + host.clock_ms;
+        let at = scaled(self.now, MILLION + host.monotonic_ppm, MILLION);
         let fraction = Duration::from_nanos(self.now.as_nanos() % 1_000_000);
         Now::precise(at, Duration::from_millis(wall.unsigned_abs()) + fraction)
     }
 
-    /// Runs the simulation for `time`.
     pub(super) fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
-        while self.queue.peek().is_some_and(|it| it.0.at <= end) {
-            let Reverse(Scheduled { at, event, .. }) =
-                self.queue.pop().expect("the queue is not empty");
+        while let Some(next) = self.queue.first_entry()
+            && next.key().0 <= end
+        {
+            let ((at, _), event) = next.remove_entry();
             self.now = at;
             self.dispatch(event);
         }
         self.now = end;
     }
 
-    /// Runs until `condition` returns `true`. Returns `false` if that does not happen within `max`.
+    /// Runs until `condition` holds. Returns `false` on timeout.
     pub(super) fn run_until(&mut self, max: Duration, condition: impl Fn(&Self) -> bool) -> bool {
         let end = self.now + max;
         while !condition(self) {
@@ -233,15 +249,9 @@ impl World {
             }
             Event::Datagram { from, to, bytes } => self.on_datagram(from, to, &bytes),
             Event::Control { from, to, control } => self.on_control(from, to, &control),
-            Event::Lane { initiator, acceptor, lane, generation } => {
-                self.on_lane((initiator, acceptor), lane, generation);
-            }
-            Event::Lost { initiator, acceptor, generation } => {
-                self.on_lost((initiator, acceptor), generation);
-            }
-            Event::Connect { initiator, acceptor, generation } => {
-                self.on_connect((initiator, acceptor), generation);
-            }
+            Event::Lane { conn, lane, generation } => self.on_lane(conn, lane, generation),
+            Event::Lost { conn, generation } => self.on_lost(conn, generation),
+            Event::Connect { conn, generation } => self.on_connect(conn, generation),
             Event::Persisted { node, run, bytes } => self.on_persisted(node, run, bytes),
             Event::Client(client) => self.on_client(client),
             Event::WriteLate(node) => self.write_late(node),
@@ -259,8 +269,7 @@ impl World {
 
     fn on_datagram(&mut self, from: usize, to: usize, bytes: &[u8]) {
         let now = self.node_now(to);
-        let (sender, source) =
-            (Sender::Proven(self.nodes[from].id(from)), self.nodes[from].address);
+        let (sender, source) = (Sender::Proven(self.member_id(from)), self.nodes[from].address);
         let Some(process) = &mut self.nodes[to].process else { return };
         self.trace.record(self.now, [1, to as u64, xxh3_64(bytes)]);
         process.on_member(now, member::Input::Datagram { from: source, sender, bytes });
@@ -274,8 +283,7 @@ impl World {
         if self.network.is_cut(from, to) || has_timed_out || is_deaf {
             return;
         }
-        let (sender, source) =
-            (Sender::Proven(self.nodes[from].id(from)), self.nodes[from].address);
+        let (sender, source) = (Sender::Proven(self.member_id(from)), self.nodes[from].address);
         let Some(process) = &mut self.nodes[to].process else { return };
         match control {
             Control::Exchange(bytes) => {
@@ -285,7 +293,7 @@ impl World {
             }
             Control::Request(bytes) => {
                 self.trace.record(self.now, [3, to as u64, xxh3_64(bytes)]);
-                let request = Request::decode(bytes).expect("it was encoded here");
+                let request = Request::decode(bytes).expect("control messages are intact");
                 self.trace.log(self.now, || format!("n{to} <- n{from} {request:?}"));
                 if let Request::Accept { base, .. } = &request {
                     self.monitor.voted.extend([from, to].map(|node| (base.epoch + 1, node)));
@@ -294,7 +302,7 @@ impl World {
             }
             Control::Response(bytes) => {
                 self.trace.record(self.now, [4, to as u64, xxh3_64(bytes)]);
-                let response = Response::decode(bytes).expect("it was encoded here");
+                let response = Response::decode(bytes).expect("control messages are intact");
                 self.trace.log(self.now, || format!("n{to} <- n{from} {response:?}"));
                 process.on_member(now, member::Input::Response(source, sender, response));
             }
@@ -303,11 +311,11 @@ impl World {
     }
 
     /// Delivers the frames that have arrived on one lane of a connection.
-    fn on_lane(&mut self, ends: (Port, Port), lane: usize, generation: u64) {
-        let (from, to) = if lane == 0 { (ends.0.0, ends.1.0) } else { (ends.1.0, ends.0.0) };
+    fn on_lane(&mut self, conn: ConnectionId, lane: usize, generation: u64) {
+        let (from, to) = conn.direction(lane);
         loop {
             let is_cut = self.network.is_cut(from, to);
-            let link = self.network.links.get_mut(&ends).expect("the link exists");
+            let link = self.network.links.get_mut(&conn).expect("the link exists");
             if link.generation != generation {
                 return;
             }
@@ -316,45 +324,43 @@ impl World {
                 // Frames blocked by a partition are retransmitted if it heals soon enough.
                 frames.is_scheduled = false;
                 if is_cut && !frames.frames.is_empty() {
-                    self.after(USER_TIMEOUT, Event::Heal(Heal::UserTimeout(ends, generation)));
+                    self.after(USER_TIMEOUT, Event::Heal(Heal::UserTimeout(conn, generation)));
                 }
                 return;
             }
             let arrives = frames.frames[0].arrives;
             if arrives > self.now {
-                let (initiator, acceptor) = ends;
-                return self.at(arrives, Event::Lane { initiator, acceptor, lane, generation });
+                return self.at(arrives, Event::Lane { conn, lane, generation });
             }
             let sent = frames.frames.pop_front().expect("the lane has a frame");
             if self.nodes[to].process.is_none() || self.network.is_damaged() {
                 self.report.count("connections broken");
-                return self.break_link(ends, Duration::from_millis(100));
+                return self.break_link(conn, Duration::from_millis(100));
             }
-            self.deliver(ends, lane, generation, &sent);
+            self.deliver(conn, lane, generation, &sent);
         }
     }
 
     /// Breaks a connection whose data has been blocked by a partition for too long.
-    pub(super) fn time_out_link(&mut self, ends: (Port, Port), generation: u64) {
-        let routes = [(ends.0.0, ends.1.0), (ends.1.0, ends.0.0)];
-        let link = &self.network.links[&ends];
+    pub(super) fn time_out_link(&mut self, conn: ConnectionId, generation: u64) {
+        let link = &self.network.links[&conn];
         let is_blocked = |lane: usize| {
-            let (from, to) = routes[lane];
+            let (from, to) = conn.direction(lane);
             !link.lanes[lane].frames.is_empty() && self.network.is_cut(from, to)
         };
-        if link.generation == generation && (is_blocked(0) || is_blocked(1)) {
-            self.break_link(ends, Duration::ZERO);
+        if link.generation == generation && (is_blocked(REQUESTS) || is_blocked(REPLIES)) {
+            self.break_link(conn, Duration::ZERO);
         }
     }
 
     pub(super) fn deliver(
         &mut self,
-        ends: (Port, Port),
+        conn: ConnectionId,
         lane: usize,
         generation: u64,
         sent: &Sent,
     ) {
-        let (from, to) = if lane == 0 { (ends.0.0, ends.1.0) } else { (ends.1.0, ends.0.0) };
+        let (from, to) = conn.direction(lane);
         let Sent { frame, wall, .. } = sent;
         let hash = xxh3_64(&frame.messages) ^ xxh3_64(&frame.commands);
         self.trace.record(self.now, [5 + lane as u64, to as u64, hash]);
@@ -372,83 +378,79 @@ impl World {
                 self.trace.log(self.now, || format!("n{to} <- n{from} {text}"));
             }
         }
-        self.tap(ends, &frame.messages);
+        self.tap(conn, &frame.messages);
         let now = self.node_now(to);
-        let remote = (self.nodes[from].id(from), *wall);
-        let process = self.nodes[to].process.as_mut().expect("the node is running");
-        if lane == 0 {
-            let route = Route { initiator: ends.0, shard: ends.1.1, generation };
+        let remote = (self.member_id(from), *wall);
+        let process = self.process_mut(to);
+        if lane == REQUESTS {
+            let route = Route { initiator: conn.initiator, shard: conn.acceptor.index, generation };
             process.on_requests(now, route, remote, frame);
         } else {
-            process.on_replies(now, ends.0.1, remote, frame);
+            process.on_replies(now, conn.initiator.index, remote, frame);
             self.end_tap(to);
         }
         self.run_iteration(to);
     }
 
     /// Breaks a connection. The initiator detects that within `detection_max`.
-    pub(super) fn break_link(&mut self, ends: (Port, Port), detection_max: Duration) {
+    pub(super) fn break_link(&mut self, conn: ConnectionId, detection_max: Duration) {
         let delay = self.network.up_to(detection_max);
-        let link = self.network.links.entry(ends).or_default();
+        let link = self.network.links.entry(conn).or_default();
         link.cut_off();
-        let (initiator, acceptor) = ends;
         if std::mem::replace(&mut link.is_up, false) {
             let generation = link.generation;
-            self.trace
-                .log(self.now, || format!("connection n{initiator:?} - n{acceptor:?} breaks"));
-            self.after(delay, Event::Lost { initiator, acceptor, generation });
+            self.trace.log(self.now, || format!("{conn:?} breaks"));
+            self.after(delay, Event::Lost { conn, generation });
         } else {
             // The connection was already down, so keep its scheduled events valid.
             link.generation -= 1;
         }
     }
 
-    fn on_lost(&mut self, (initiator, acceptor): (Port, Port), generation: u64) {
-        if self.network.links[&(initiator, acceptor)].generation != generation {
+    fn on_lost(&mut self, conn: ConnectionId, generation: u64) {
+        let ConnectionId { initiator, acceptor } = conn;
+        if self.network.links[&conn].generation != generation {
             return;
         }
-        let now = self.node_now(initiator.0);
-        let peer = self.nodes[acceptor.0].id(acceptor.0);
-        let Some(process) = &mut self.nodes[initiator.0].process else { return };
-        self.trace.record(self.now, [7, initiator.0 as u64, acceptor.0 as u64]);
-        self.trace.log(self.now, || format!("n{initiator:?} notices that n{acceptor:?} is gone"));
-        let peer = (peer, acceptor.1);
-        process.on_link(now, initiator.1, peer, false);
-        self.run_iteration(initiator.0);
+        let now = self.node_now(initiator.node);
+        let peer = self.member_id(acceptor.node);
+        let Some(process) = &mut self.nodes[initiator.node].process else { return };
+        self.trace.record(self.now, [7, initiator.node as u64, acceptor.node as u64]);
+        self.trace.log(self.now, || format!("{conn:?} is detected as broken"));
+        process.on_link(now, initiator.index, (peer, acceptor.index), false);
+        self.run_iteration(initiator.node);
         let pause = self.network.up_to(self.options.network.reconnect_delay_max);
-        self.after(pause, Event::Connect { initiator, acceptor, generation });
+        self.after(pause, Event::Connect { conn, generation });
     }
 
-    fn on_connect(&mut self, (initiator, acceptor): (Port, Port), generation: u64) {
-        if self.network.links[&(initiator, acceptor)].generation != generation {
+    fn on_connect(&mut self, conn: ConnectionId, generation: u64) {
+        let ConnectionId { initiator, acceptor } = conn;
+        if self.network.links[&conn].generation != generation {
             return;
         }
-        let is_reachable = self.network.is_open(initiator.0, acceptor.0)
-            && self.nodes[acceptor.0].process.is_some()
-            && !self.nodes[acceptor.0].is_paused;
-        let now = self.node_now(initiator.0);
-        let (peer, address) =
-            (self.nodes[acceptor.0].id(acceptor.0), self.nodes[acceptor.0].address);
-        let Some(process) = &mut self.nodes[initiator.0].process else { return };
-        if !is_reachable || !process.finds(initiator.1, peer, address) {
+        let is_reachable = self.network.is_open(initiator.node, acceptor.node)
+            && self.nodes[acceptor.node].is_available();
+        let now = self.node_now(initiator.node);
+        let (peer, address) = (self.member_id(acceptor.node), self.nodes[acceptor.node].address);
+        let Some(process) = &mut self.nodes[initiator.node].process else { return };
+        if !is_reachable || !process.finds(initiator.index, peer, address) {
             let pause = self.options.network.reconnect_delay_max * 2 / 5;
-            return self.after(pause, Event::Connect { initiator, acceptor, generation });
+            return self.after(pause, Event::Connect { conn, generation });
         }
-        self.trace.record(self.now, [8, initiator.0 as u64, acceptor.0 as u64]);
-        self.network.links.get_mut(&(initiator, acceptor)).expect("the link exists").is_up = true;
-        process.on_link(now, initiator.1, (peer, acceptor.1), true);
-        self.run_iteration(initiator.0);
+        self.trace.record(self.now, [8, initiator.node as u64, acceptor.node as u64]);
+        self.network.links.get_mut(&conn).expect("the link exists").is_up = true;
+        process.on_link(now, initiator.index, (peer, acceptor.index), true);
+        self.run_iteration(initiator.node);
     }
 
     /// Schedules delivery of the frames that were blocked by partitions that have healed.
     pub(super) fn resume_delivery(&mut self) {
         let mut events = Vec::new();
-        for (&(initiator, acceptor), link) in &mut self.network.links {
-            for (lane, it) in link.lanes.iter_mut().enumerate() {
-                if !it.is_scheduled && !it.frames.is_empty() {
-                    it.is_scheduled = true;
-                    let generation = link.generation;
-                    events.push(Event::Lane { initiator, acceptor, lane, generation });
+        for (&conn, link) in &mut self.network.links {
+            for (index, lane) in link.lanes.iter_mut().enumerate() {
+                if !lane.is_scheduled && !lane.frames.is_empty() {
+                    lane.is_scheduled = true;
+                    events.push(Event::Lane { conn, lane: index, generation: link.generation });
                 }
             }
         }
@@ -467,21 +469,18 @@ impl World {
 
     fn on_persisted(&mut self, node: usize, run: u64, bytes: Vec<u8>) {
         let now = self.node_now(node);
-        let it = &mut self.nodes[node];
-        if it.run != run || it.process.is_none() {
+        if self.nodes[node].run != run || self.nodes[node].process.is_none() {
             // The process died before the write completed.
             return;
         }
         let may_fail = self.may_stop(node);
-        let it = &mut self.nodes[node];
         if may_fail && self.injector.persist_fails(self.options.persist_failure_percent) {
-            self.report.count("keeps that fail");
-            self.stop(node, false);
+            self.report.count("failed membership writes");
+            self.kill_process(node);
             return self.schedule_start(node, 2_000);
         }
-        it.durable_state = Some(bytes);
-        let process = it.process.as_mut().expect("the node is running");
-        process.on_member(now, member::Input::Persisted);
+        self.nodes[node].durable_state = Some(bytes);
+        self.process_mut(node).on_member(now, member::Input::Persisted);
         self.run_iteration(node);
     }
 
@@ -507,25 +506,29 @@ impl World {
             Effect::Response { to, bytes } => self.send_control(node, to, Control::Response(bytes)),
             Effect::PeerRequest { core, to, address, shard, frame } => {
                 let to = node_of(to);
-                let ends = ((node, core), (to, shard));
-                if !self.network.links.entry(ends).or_default().is_up {
-                } else if self.nodes[to].address == address {
-                    self.put(ends, 0, now, frame);
+                let initiator = Port { node, index: core };
+                let conn = ConnectionId { initiator, acceptor: Port { node: to, index: shard } };
+                if !self.network.links.entry(conn).or_default().is_up {
+                    return;
+                }
+                if self.nodes[to].address == address {
+                    self.put(conn, REQUESTS, now, frame);
                 } else {
                     // The handshake at that address reaches a different node, or none.
-                    self.report.count("links to where a node was before");
-                    self.break_link(ends, Duration::from_millis(50));
+                    self.report.count("connections to stale addresses");
+                    self.break_link(conn, Duration::from_millis(50));
                 }
             }
             Effect::Reply { route, frame } => {
-                let ends = (route.initiator, (node, route.shard));
-                let link = self.network.links.entry(ends).or_default();
+                let acceptor = Port { node, index: route.shard };
+                let conn = ConnectionId { initiator: route.initiator, acceptor };
+                let link = self.network.links.entry(conn).or_default();
                 if link.is_up && link.generation == route.generation {
-                    self.put(ends, 1, now, frame);
+                    self.put(conn, REPLIES, now, frame);
                 }
             }
             Effect::Completed { tag, end, epoch } => {
-                self.trace.log(self.now, || format!("n{node} ends {tag} {end:?}"));
+                self.trace.log(self.now, || format!("n{node} completes {tag} {end:?}"));
                 if let Some(index) = self.history.end(tag, self.now, end) {
                     quorums_count_only_valid_replies(self, index, epoch);
                     self.on_completed(index);
@@ -539,18 +542,17 @@ impl World {
             // The operator upgrades the node.
             Effect::Outdated => {
                 self.nodes[node].version = VERSION;
-                self.stop(node, false);
+                self.kill_process(node);
                 self.schedule_start(node, 2_000);
             }
         }
     }
 
-    fn put(&mut self, ends: (Port, Port), lane: usize, now: Now, frame: Frame) {
+    fn put(&mut self, conn: ConnectionId, lane: usize, now: Now, frame: Frame) {
         self.report.add("bytes sent", (frame.messages.len() + frame.commands.len()) as u64);
-        if let Some(at) = self.network.put(self.now, ends, lane, now.wall, frame) {
-            let generation = self.network.links[&ends].generation;
-            let (initiator, acceptor) = ends;
-            self.at(at, Event::Lane { initiator, acceptor, lane, generation });
+        if let Some(at) = self.network.put(self.now, conn, lane, now.wall, frame) {
+            let generation = self.network.links[&conn].generation;
+            self.at(at, Event::Lane { conn, lane, generation });
         }
     }
 
@@ -582,6 +584,19 @@ impl World {
         self.nodes.iter().enumerate().filter_map(|(node, it)| Some((node, it.process.as_ref()?)))
     }
 
+    pub(super) fn process_mut(&mut self, node: usize) -> &mut Process {
+        self.nodes[node].process.as_mut().expect("the node is running")
+    }
+
+    pub(super) fn member_id(&self, node: usize) -> MemberId {
+        self.nodes[node].id(node)
+    }
+
+    /// Returns the topology with the highest epoch among the running nodes.
+    pub(super) fn newest_topology(&self) -> Option<&Arc<Topology>> {
+        self.running().filter_map(|(_, process)| process.topology()).max_by_key(|it| it.epoch)
+    }
+
     /// Returns the topology epoch of each running node.
     pub(super) fn epochs(&self) -> BTreeMap<usize, u64> {
         let epoch = |process: &Process| process.topology().map_or(0, |it| it.epoch);
@@ -599,13 +614,9 @@ fn abbreviate(mutation: Option<&Mutation<'_>>) -> String {
 }
 
 fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
-    let spread = i64::try_from(options.clock_spread.as_millis()).expect("it is short");
+    let spread = options.clock_spread.as_millis() as i64;
     let ppm = i64::from(options.drift_ppm);
     let store = node as u64 + 1;
-    let disks = match options.backend {
-        Backend::File => new_disks(options, node, store),
-        Backend::Memory => Vec::new(),
-    };
     Node {
         process: None,
         run: 0,
@@ -616,7 +627,7 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
         version: if options.has_upgrades { VERSION_MIN } else { VERSION },
         replaces: String::new(),
         durable_state: None,
-        disks,
+        disks: new_disks(options, node, store),
         store,
         clock_ms: clocks.i64(-spread..=spread),
         clock_ppm: clocks.i64(-ppm..=ppm),
@@ -628,7 +639,6 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
         due_at: None,
         served_at: Instant::ZERO,
         late_count: 0,
-        is_starting: false,
         has_failed_wal: false,
         wal_failed_at: Instant::ZERO,
         is_rolled_back: false,
@@ -636,16 +646,7 @@ fn new_node(options: &Options, node: usize, clocks: &mut Rng) -> Node {
     }
 }
 
-const MILLION: u64 = 1_000_000;
-
-impl Node {
-    /// Returns the earliest true time at which the node's monotonic clock shows `at`.
-    pub(super) fn true_time(&self, at: Instant) -> Instant {
-        scaled(at, MILLION, MILLION + self.monotonic_ppm)
-    }
-}
-
-/// Scales a time by `times / by`. Rounds up, so that a node is never woken before its deadline.
+/// Scales a time by a fraction. Rounds up, so that a node is never woken before its deadline.
 fn scaled(at: Instant, numerator: u64, denominator: u64) -> Instant {
     let nanos = (u128::from(at.as_nanos()) * u128::from(numerator)).div_ceil(denominator.into());
     Instant::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))

@@ -25,7 +25,7 @@ fn main() {
         .arg(port("admin", "address of the admin port"))
         .arg(count.value_parser(value_parser!(usize)).help("number of connections per port"))
         .get_matches();
-    let count = *matches.get_one("count").expect("it has a default");
+    let count = *matches.get_one("count").expect("the flag has a default");
     let preamble = Preamble::new(CONTROL, false).encode();
     let beginnings: [(&str, &[u8]); 3] = [
         ("clients", b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$9000\r\n"),

@@ -3,13 +3,12 @@
 
 #![forbid(unsafe_code)]
 
-use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use gridkv_tests::durability::rounds::{Options, Summary, arguments, directory, run};
-use gridkv_tests::process::say;
+use gridkv_tests::process::{print_line, say};
 
 fn main() -> ExitCode {
     let matches = command().get_matches();
@@ -62,15 +61,15 @@ fn command() -> Command {
 }
 
 fn options(matches: &ArgMatches) -> Options {
-    let cores = *matches.get_one::<u16>("cores").expect("it has a default");
-    let storage = matches.get_one::<String>("storage").expect("it has a default");
+    let cores = *matches.get_one::<u16>("cores").expect("the flag has a default");
+    let storage = matches.get_one::<String>("storage").expect("the flag has a default");
     Options {
-        round_count: *matches.get_one("rounds").expect("it has a default"),
+        round_count: *matches.get_one("rounds").expect("the flag has a default"),
         seed: matches.get_one("seed").copied().unwrap_or_else(|| fastrand::u64(..)),
         program: matches.get_one("program").cloned(),
         arguments: arguments(storage, usize::from(cores)),
         data: matches.get_one("data").cloned().unwrap_or_else(directory),
-        client_count: *matches.get_one("clients").expect("it has a default"),
+        client_count: *matches.get_one("clients").expect("the flag has a default"),
     }
 }
 
@@ -81,9 +80,4 @@ fn text(summary: &Summary) -> String {
          lost; {} unacknowledged ({} kept), none torn; {} keys verified; longest start {recovery_max:.1?}",
         verified.unanswered_count, verified.kept_count, verified.key_count,
     )
-}
-
-fn print_line(line: &str) {
-    // There is nowhere to report a failure to write to standard output.
-    let _ = writeln!(std::io::stdout(), "{line}");
 }

@@ -12,7 +12,7 @@ use gridkv_tests::process::{interruption, print_line, say};
 fn main() -> ExitCode {
     let matches = command().get_matches();
     let text = |name| matches.get_one::<String>(name).cloned().unwrap_or_default();
-    let number = |name| *matches.get_one::<u64>(name).expect("it has a default");
+    let number = |name| *matches.get_one::<u64>(name).expect("the flag has a default");
     let options = Options {
         duration: Duration::from_secs(number("seconds")),
         seed: number("seed"),

@@ -74,8 +74,8 @@ fn pairs(text: &str) -> Result<Vec<(String, String)>, &'static str> {
 }
 
 fn options(matches: &ArgMatches, out: PathBuf) -> Options {
-    let time = |name| *matches.get_one::<Duration>(name).expect("it has a default");
-    let hours = matches.get_one::<f64>("hours").expect("it has a default");
+    let time = |name| *matches.get_one::<Duration>(name).expect("the flag has a default");
+    let hours = matches.get_one::<f64>("hours").expect("the flag has a default");
     let minutes = matches.get_one::<f64>("minutes").copied().unwrap_or(hours * 60.0);
     let faults = match matches.get_many::<String>("faults") {
         Some(names) => names.cloned().collect(),

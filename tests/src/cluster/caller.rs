@@ -43,7 +43,6 @@ pub enum CallOutcome {
 pub struct Caller {
     endpoints: Vec<Endpoint>,
     level: Option<&'static str>,
-    /// Number of failovers so far.
     failover_count: usize,
     connection: Option<Client>,
 }

@@ -13,6 +13,8 @@
 //! write, because such reads never go back in time. Quorum reads can go back in time, because a
 //! later read may query a replica that an earlier one did not.
 
+use gridkv_core::resp::Value;
+
 use crate::durability::mark::Mark;
 
 /// The outcome of a write.
@@ -140,6 +142,20 @@ impl KeyModel {
         }
         Ok(())
     }
+
+    /// Like [`KeyModel::check`], for the reply to a `GET`.
+    pub(crate) fn check_get(
+        &mut self,
+        key: usize,
+        reply: &Value,
+        settles: bool,
+    ) -> Result<(), String> {
+        match reply {
+            Value::Null => self.check(key, None, settles),
+            Value::Bulk(bytes) => self.check(key, Some(bytes), settles),
+            other => Err(format!("{}: GET returned {other:?}", self.key_name(key))),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -150,7 +166,6 @@ mod tests {
         Mark { client: 7, sequence, filler_len: 3 }.value()
     }
 
-    /// An applied write must be visible, and a write with an unknown outcome may be.
     #[test]
     fn model_requires_applied_and_allows_unknown_writes() {
         let mut key_model = KeyModel::new(7, 1);

@@ -72,14 +72,14 @@ impl Counter {
     ///
     /// Returns a description of the mismatch if the counter cannot have this value.
     pub fn see(&mut self, number: i64, is_increment: bool) -> Result<(), String> {
-        let found = u64::try_from(number).map_err(|_| format!("a counter is {number}"))?;
+        let found = u64::try_from(number).map_err(|_| format!("negative count {number}"))?;
         if is_increment {
             self.done += 1;
         }
         let range = self.done..=self.done + self.unknown;
         let has_regressed = found < self.last || is_increment && found == self.last;
         if has_regressed || !range.contains(&found) {
-            return Err(format!("a counter is {found}, own {is_increment}: {self:?}"));
+            return Err(format!("impossible count {found} (increment: {is_increment}): {self:?}"));
         }
         self.last = found;
         Ok(())
@@ -98,14 +98,12 @@ impl Load {
     /// Starts clients that have written nothing yet.
     #[must_use]
     pub fn start(options: &Options) -> Self {
-        let key_model =
-            |client| KeyModel::new(u16::try_from(client).expect("few"), options.key_count);
-        let account = |client| Account {
-            key_model: key_model(client),
+        let account = |(client, _)| Account {
+            key_model: KeyModel::new(client, options.key_count),
             counter: Counter::default(),
             outages: Vec::new(),
         };
-        Self::go_on((0..options.endpoints.len()).map(account).collect(), options)
+        Self::go_on((0_u16..).zip(&options.endpoints).map(account).collect(), options)
     }
 
     /// Starts clients that continue from the state of an earlier load.
@@ -147,17 +145,9 @@ impl Load {
             progress.streak.store(0, Ordering::Release);
         }
         let deadline = Instant::now() + crate::DEADLINE;
-        while !self
-            .progresses
-            .iter()
-            .all(|progress| progress.streak.load(Ordering::Acquire) >= count)
-        {
+        while self.progresses.iter().any(|it| it.streak.load(Ordering::Acquire) < count) {
             assert!(!self.has_failed(), "a client received a wrong reply");
-            assert!(
-                Instant::now() < deadline,
-                "timed out waiting for: {description}: {}",
-                self.refusals()
-            );
+            assert!(Instant::now() < deadline, "{description}: timed out: {}", self.refusals());
             std::thread::sleep(PAUSE);
         }
     }
@@ -237,7 +227,7 @@ impl LoadClient {
                 self.progress.done.fetch_add(1, Ordering::Release);
                 WriteOutcome::Done
             }
-            CallOutcome::Value(other) => return Err(format!("{name}: answered with {other:?}")),
+            CallOutcome::Value(other) => return Err(format!("{name}: returned {other:?}")),
             CallOutcome::Refused(_) => WriteOutcome::Refused,
             CallOutcome::Unknown(_) => WriteOutcome::Unknown,
         };
@@ -248,11 +238,7 @@ impl LoadClient {
     fn read(&mut self, key: usize) -> Result<(), String> {
         let name = self.account.key_model.key_name(key);
         match self.ask(&[b"GET", name.as_bytes()]) {
-            CallOutcome::Value(Value::Null) => self.account.key_model.check(key, None, false),
-            CallOutcome::Value(Value::Bulk(bytes)) => {
-                self.account.key_model.check(key, Some(&bytes), false)
-            }
-            CallOutcome::Value(other) => Err(format!("{name}: GET is answered with {other:?}")),
+            CallOutcome::Value(reply) => self.account.key_model.check_get(key, &reply, false),
             CallOutcome::Refused(_) | CallOutcome::Unknown(_) => Ok(()),
         }
     }
@@ -265,7 +251,7 @@ impl LoadClient {
                 let seen = self.account.counter.see(number, true);
                 seen.map_err(|error| format!("{name}: {error}"))
             }
-            CallOutcome::Value(other) => Err(format!("{name}: INCR is answered with {other:?}")),
+            CallOutcome::Value(other) => Err(format!("{name}: INCR returned {other:?}")),
             CallOutcome::Unknown(_) => {
                 self.account.counter.record_unknown();
                 Ok(())
@@ -318,17 +304,13 @@ impl Account {
         let reads = (0..self.key_model.key_count())
             .map(|key| format!("GET {}", self.key_model.key_name(key)));
         for (key, reply) in connection.ask_all(reads).into_iter().enumerate() {
-            match reply {
-                Value::Null => self.key_model.check(key, None, settles)?,
-                Value::Bulk(bytes) => self.key_model.check(key, Some(&bytes), settles)?,
-                other => return Err(format!("GET is answered with {other:?}")),
-            }
+            self.key_model.check_get(key, &reply, settles)?;
         }
         let name = self.counter_name();
         let number = match connection.ask(&format!("GET {name}")) {
             Value::Null => 0,
             Value::Bulk(text) => String::from_utf8_lossy(&text).parse().unwrap_or(-1),
-            other => return Err(format!("GET is answered with {other:?}")),
+            other => return Err(format!("GET returned {other:?}")),
         };
         let mut counter = self.counter;
         counter.see(number, false).map_err(|error| format!("{name}: {error}"))?;

@@ -29,7 +29,7 @@ impl Endpoint {
     }
 }
 
-/// A node.
+/// A node's configuration and, while it runs, its process.
 #[derive(Debug)]
 pub struct Member {
     /// The node's name.
@@ -95,7 +95,7 @@ impl Member {
     ///
     /// Panics if the node is already running.
     pub fn launch(&mut self) {
-        assert!(self.program.is_none(), "{} runs", self.name);
+        assert!(self.program.is_none(), "{} is already running", self.name);
         let command = match self.wrapper.split_first() {
             None => program::command(&[]),
             Some((first, rest)) => {
@@ -110,12 +110,8 @@ impl Member {
     }
 
     /// Waits until the node accepts clients. It may not be a member yet.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the node exits instead.
     pub fn wait_until_ready(&mut self) {
-        let (name, program) = (&self.name, self.program.as_mut().expect("it was started"));
+        let (name, program) = (&self.name, self.program.as_mut().expect("the node is running"));
         if program.address.port() == 0 {
             program.wait_until_ready().unwrap_or_else(|error| panic!("{name}: {error}"));
         }
@@ -135,10 +131,6 @@ impl Member {
     }
 
     /// Returns the node's process.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the node is down.
     pub fn program(&mut self) -> &mut Program {
         self.program.as_mut().unwrap_or_else(|| panic!("{} is down", self.name))
     }
@@ -157,10 +149,7 @@ impl Member {
 
     /// Waits for the node to exit.
     pub fn wait(&mut self) -> ExitStatus {
-        let status = self.program().wait();
-        self.endpoint.set(None);
-        self.program = None;
-        status
+        self.wait_for_end().0
     }
 
     /// Waits for the node to exit on its own. Returns its exit status and complete log.
@@ -189,19 +178,11 @@ impl Member {
     }
 
     /// Opens a new connection.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the node is down.
     pub fn connect(&mut self) -> Client {
         self.program().connect()
     }
 
     /// Opens a new connection with the given consistency level.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the node is down.
     pub fn connect_at(&mut self, level: &str) -> Client {
         let mut client = self.program().connect();
         assert_eq!(client.ask(&format!("GRIDKV CONSISTENCY {level}")), crate::client::ok());
@@ -209,10 +190,6 @@ impl Member {
     }
 
     /// Returns the node's cluster status.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the status page is unavailable.
     pub fn status(&mut self) -> Json {
         let (code, body) = self.program().page("/status");
         assert_eq!(code, 200, "{body}");
@@ -244,10 +221,6 @@ impl Member {
     }
 
     /// Returns the value of a metric, given its full name.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the metric does not exist.
     pub fn metric(&mut self, name: &str) -> u64 {
         let (_, page) = self.program().page("/metrics");
         let prefix = format!("{name} ");
@@ -266,7 +239,7 @@ impl Member {
             found = self.find_in_log(texts);
             found.is_some()
         });
-        found.expect("it was just found")
+        found.expect("the wait succeeded")
     }
 
     /// Like [`Member::wait_for_log`], but returns `None` if there is no such line yet.
@@ -274,8 +247,8 @@ impl Member {
         let seen = self.seen_lines;
         let program = self.program();
         program.read_log();
-        let is_match = |line: &&String| texts.iter().all(|text| line.contains(text));
-        let index = program.lines.iter().skip(seen).position(|line| is_match(&line))?;
+        let is_match = |line: &String| texts.iter().all(|text| line.contains(text));
+        let index = program.lines.iter().skip(seen).position(is_match)?;
         let line = program.lines[seen + index].clone();
         self.seen_lines = seen + index + 1;
         Some(line)
@@ -296,15 +269,11 @@ impl Member {
 }
 
 /// Creates an identity in a data directory and returns its public key.
-///
-/// # Panics
-///
-/// Panics if the `keygen` command fails.
 #[must_use]
 pub fn keygen(data: &Path) -> String {
-    let data = data.to_str().expect("a path that is a text");
+    let data = data.to_str().expect("the path is UTF-8");
     let finished = program::run(program::command(&["keygen", data]));
     assert!(finished.status.success(), "{finished:?}");
     let key = finished.out.lines().find_map(|line| line.strip_prefix("public key "));
-    key.unwrap_or_else(|| panic!("a key in {}", finished.out)).to_owned()
+    key.unwrap_or_else(|| panic!("no public key in {}", finished.out)).to_owned()
 }

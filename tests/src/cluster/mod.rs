@@ -71,13 +71,9 @@ pub struct Cluster {
 
 impl Cluster {
     /// Configures `count` nodes without starting them.
-    ///
-    /// # Panics
-    ///
-    /// Panics if their directories cannot be created.
     #[must_use]
     pub fn planned(count: usize, spec: &Spec) -> Self {
-        let directory = tempfile::tempdir().expect("a directory for files");
+        let directory = tempfile::tempdir().expect("a temporary directory can be created");
         let mut cluster =
             Self { members: Vec::new(), directory, spec: spec.clone(), planned_count: 0 };
         for _ in 0..count {
@@ -120,8 +116,8 @@ impl Cluster {
     /// slots migrating.
     pub fn wait_until_healthy(&mut self) {
         let count = self.members.len();
-        for index in 0..count {
-            self.members[index].wait_for_status("a whole cluster", |status| {
+        for member in &mut self.members {
+            member.wait_for_status("a healthy cluster", |status| {
                 status["standing"] == "serving"
                     && status["moving"] == 0
                     && alive_count(status) == count
@@ -130,18 +126,18 @@ impl Cluster {
         // The epoch keeps increasing during tombstone garbage collection.
         let epoch = |member: &mut Member| member.status()["epoch"].as_u64();
         let newest = self.members.iter_mut().map(epoch).max().flatten();
-        until("all know that topology", || self.members.iter_mut().all(|it| epoch(it) >= newest));
+        until("the latest epoch", || self.members.iter_mut().all(|it| epoch(it) >= newest));
     }
 
     /// Waits until every node can serve a request at `quorum`. After a restart, a node's peer links
     /// come up last.
     pub fn wait_until_ready(&mut self) {
         for member in &mut self.members {
-            until("it is ready", || member.program().page("/readyz").0 == 200);
+            until("readiness", || member.program().page("/readyz").0 == 200);
         }
     }
 
-    /// Waits until node `at` sees node `other` in the given state.
+    /// Waits until node `observer` sees node `other` in the given state.
     pub fn wait_for_state(&mut self, at: usize, other: usize, state: &str) {
         let name = self.members[other].name.clone();
         self.members[at].wait_for_status(&format!("{name} is {state}"), |status| {
@@ -153,7 +149,7 @@ impl Cluster {
     pub fn wait_until_caught_up(&mut self) {
         for member in &mut self.members {
             member.wait_for_status("no lag", |status| {
-                let lags = status["lag"].as_array().expect("a list");
+                let lags = status["lag"].as_array().expect("`lag` is an array");
                 lags.iter().all(|lag| lag["writes"] == 0)
             });
         }
@@ -181,17 +177,12 @@ pub fn alive_count(status: &Json) -> usize {
 }
 
 /// Returns a node address that is free for both TCP and UDP.
-///
-/// # Panics
-///
-/// Panics if no port is free.
 #[must_use]
 pub fn free_address() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(1);
-    let number = NEXT.fetch_add(1, Ordering::Relaxed);
-    let process = std::process::id();
-    let byte = |value: u32| u8::try_from(value & 0xff).expect("it was cut");
+    let [number, ..] = NEXT.fetch_add(1, Ordering::Relaxed).to_le_bytes();
+    let [pid_low, pid_high, ..] = std::process::id().to_le_bytes();
     // Addresses start at 127.64.0.1 and encode the process ID, followed by the node number.
-    let ip = Ipv4Addr::new(127, 64 | byte(process >> 8 & 63), byte(process), byte(number));
+    let ip = Ipv4Addr::new(127, 64 + pid_high % 64, pid_low, number);
     gridkv_net::free_address(ip.into()).expect("the loopback network has free ports")
 }

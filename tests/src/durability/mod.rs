@@ -2,8 +2,8 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`mark`] | values that identify their write and reveal whether they are intact |
-//! | [`ledger`] | the possible values of each key of one client: the newest acknowledged write or a later one |
+//! | [`write_id`] | values that identify their write and reveal whether they are intact |
+//! | [`ledger`] | the values that each key of one client may have |
 //! | [`write_op`] | random writes |
 //! | [`writer`] | a client that writes until it is disconnected |
 //! | [`rounds`] | repeated cycles of load, kill, restart and verification on one directory |

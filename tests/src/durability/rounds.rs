@@ -1,5 +1,4 @@
-//! Repeated rounds on one data directory: apply load, kill the node, restart it, and verify its
-//! data.
+//! Repeated rounds on one data directory: apply load, kill the node, restart it, and verify it.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -69,7 +68,7 @@ pub struct Summary {
     pub recovery_max: Duration,
 }
 
-/// Runs all rounds and reports one line per round through `say`.
+/// Runs all rounds and reports one line per round.
 ///
 /// # Errors
 ///
@@ -99,10 +98,8 @@ pub fn run(options: &Options, say: &mut dyn FnMut(&str)) -> Result<Summary, Stri
     program.signal(Signal::TERM);
     let status = program.wait();
     if !status.success() {
-        return Err(with_log(
-            &mut program,
-            &format!("the final graceful shutdown exited with {status}"),
-        ));
+        let message = format!("the final graceful shutdown exited with {status}");
+        return Err(with_log(&mut program, &message));
     }
     Ok(run.summary)
 }
@@ -154,8 +151,7 @@ impl Run<'_> {
         }
     }
 
-    /// Runs one round: load, stop, restart, and verification of all keys. The node is running
-    /// afterwards.
+    /// Runs one round: load, stop, restart, and verification of all keys.
     fn round(&mut self, program: &mut Program) -> Result<String, String> {
         let stop_mode = match self.rng.u8(..10) {
             0 => StopMode::Terminate,
@@ -188,13 +184,13 @@ impl Run<'_> {
         self.summary.acknowledged_count += acknowledged_count;
         self.summary.verified.add(&verified);
         Ok(format!(
-            "{stop_mode} after {load_time:.0?}: {acknowledged_count} writes acknowledged, {} not ({} \
-             kept); answered {:.1?} after its start; {} keys verified",
+            "{stop_mode} after {load_time:.0?}: {acknowledged_count} writes acknowledged, {} not \
+             ({} kept); answered {:.1?} after its start; {} keys verified",
             verified.unanswered_count, verified.kept_count, self.recovery, verified.key_count,
         ))
     }
 
-    /// Runs the writers for `load_time`, stops the node, and waits until all writers are disconnected.
+    /// Runs the writers for `load_time`, stops the node, and waits until all are disconnected.
     /// Returns the number of acknowledged writes.
     fn load(
         &mut self,
@@ -297,15 +293,11 @@ fn request(connection: &mut Client, args: &[Vec<u8>]) -> Result<Value, String> {
 /// Checks the node's key count. The count was taken before the keys were read, so keys may have
 /// expired in between. Expired keys are counted until they are collected.
 fn check_count(reported_count: u64, verified: &Verified) -> Result<(), String> {
-    let range = verified.lasting_count as u64..=verified.counted_max as u64;
-    if range.contains(&reported_count) {
+    let (min, max) = (verified.lasting_count as u64, verified.counted_max as u64);
+    if (min..=max).contains(&reported_count) {
         return Ok(());
     }
-    Err(format!(
-        "DBSIZE is {reported_count}, but there are {} to {} keys",
-        range.start(),
-        range.end()
-    ))
+    Err(format!("DBSIZE is {reported_count}, but there are {min} to {max} keys"))
 }
 
 /// Appends the tail of the node's log to an error message.

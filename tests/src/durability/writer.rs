@@ -81,11 +81,8 @@ pub fn write_until_cut(load: &Load, ledger: &mut Ledger, mut rng: Rng) -> Result
             let reply = crate::client::value(&bytes);
             if let Value::Error(text) = &reply {
                 // The outcome of this write and of all later ones is unknown.
-                return on_disconnect(
-                    load,
-                    written,
-                    &format!("replied with an error: {}", text.escape_ascii()),
-                );
+                let symptom = format!("replied with an error: {}", text.escape_ascii());
+                return on_disconnect(load, written, &symptom);
             }
             match outstanding {
                 Outstanding::Write => {

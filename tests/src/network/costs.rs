@@ -253,12 +253,14 @@ impl MeasuringClient {
     }
 
     fn set(&mut self) -> Result<(), String> {
-        let (key, (write, value)) = (self.key_count, self.key_model.begin(false, VALUE_LEN));
-        let (name, value) = (self.key_model.key_name(key), value.expect("it is no deletion"));
+        let key = self.key_count;
+        let name = self.key_model.key_name(key);
+        let (write, value) = self.key_model.begin(false, VALUE_LEN);
+        let value = value.expect("a SET has a value");
         let write_outcome = match self.timed(&[b"SET", name.as_bytes(), &value]) {
             CallOutcome::Value(reply) if reply == ok() => WriteOutcome::Done,
             CallOutcome::Value(other) => {
-                return Err(format!("{name}: SET is answered with {other:?}"));
+                return Err(format!("{name}: SET returned {other:?}"));
             }
             CallOutcome::Refused(_) => WriteOutcome::Refused,
             CallOutcome::Unknown(_) => WriteOutcome::Unknown,
@@ -272,16 +274,10 @@ impl MeasuringClient {
         let key = self.rng.usize(..self.key_count);
         match self.timed(&[b"GET", self.key_model.key_name(key).as_bytes()]) {
             // Every level except `one` is guaranteed to see the write.
-            CallOutcome::Value(reply) if self.level != "one" => self.check(key, &reply),
+            CallOutcome::Value(reply) if self.level != "one" => {
+                self.key_model.check_get(key, &reply, false)
+            }
             _ => Ok(()),
-        }
-    }
-
-    fn check(&mut self, key: usize, reply: &Value) -> Result<(), String> {
-        match reply {
-            Value::Null => self.key_model.check(key, None, false),
-            Value::Bulk(bytes) => self.key_model.check(key, Some(bytes), false),
-            other => Err(format!("GET is answered with {other:?}")),
         }
     }
 
@@ -291,7 +287,7 @@ impl MeasuringClient {
             CallOutcome::Value(Value::Integer(number)) => {
                 return self.counters[index].see(number, true);
             }
-            CallOutcome::Value(other) => return Err(format!("INCR is answered with {other:?}")),
+            CallOutcome::Value(other) => return Err(format!("INCR returned {other:?}")),
             CallOutcome::Unknown(_) => self.counters[index].record_unknown(),
             CallOutcome::Refused(_) => {}
         }
@@ -304,7 +300,7 @@ impl MeasuringClient {
         let mut caller = Caller::new(vec![endpoint.clone()], Some("all"));
         for key in 0..self.key_count {
             let reply = read(&mut caller, &self.key_model.key_name(key))?;
-            self.check(key, &reply)?;
+            self.key_model.check_get(key, &reply, false)?;
         }
         for index in 0..COUNTER_COUNT {
             let name = self.counter_name(index);

@@ -5,7 +5,7 @@
 //!   clients --- veth --- [ namespace: a node ] --- TUN --- relay --- TUN --- [ namespace: a node ] --- veth --- clients
 //! ```
 //!
-//! Each node runs in a *place*: a network namespace with two devices. Clients use the veth device,
+//! Each node runs on a *host*: a network namespace with two devices. Clients use the veth device,
 //! which is never impaired. All traffic between nodes goes through the TUN device and a relay in
 //! this process. [`costs`] measures requests on this network.
 //!
@@ -51,8 +51,9 @@ impl Network {
     ///
     /// Returns the reason if this machine or user cannot create the network.
     pub fn build(place_count: u8, seed: u64) -> Result<Self, String> {
-        let (subnet, mut namespaces, mut devices) =
-            (free_subnet()?, Namespaces(Vec::new()), Vec::new());
+        let subnet = free_subnet()?;
+        let mut namespaces = Namespaces(Vec::new());
+        let mut devices = Vec::new();
         for place in 0..place_count {
             let name = format!("gkv{}p{place}", std::process::id());
             ip(&format!("netns add {name}"))?;
@@ -71,7 +72,7 @@ impl Network {
         Ok(Self { namespaces, relay: Relay::start(devices, seed), subnet, address_count: 0 })
     }
 
-    /// Configures a node to run in a place from its next start on. Its wrapper command, if any,
+    /// Configures a node to run on a host from its next start on. Its wrapper command, if any,
     /// also runs there.
     ///
     /// # Errors
@@ -80,7 +81,7 @@ impl Network {
     pub fn place(&mut self, member: &mut Member, place: usize) -> Result<(), String> {
         let prefix = ["ip", "netns", "exec", &self.namespaces.0[place]];
         member.wrapper.splice(..0, prefix.map(str::to_owned));
-        let last = u8::try_from(4 * place + 2).expect("there are few places");
+        let last = u8::try_from(4 * place + 2).expect("at most 64 hosts fit a subnet");
         member.host = Ipv4Addr::new(10, 213, self.subnet, last).into();
         // From the node's point of view, its clients are on another machine.
         member.set("--protected-mode", "no");
@@ -88,7 +89,7 @@ impl Network {
         Ok(())
     }
 
-    /// Assigns a new cluster address to a place. Packets for the old address are dropped.
+    /// Assigns a new cluster address to a host. Packets for the old address are dropped.
     ///
     /// # Errors
     ///
@@ -103,13 +104,13 @@ impl Network {
         Ok((address, 7380).into())
     }
 
-    /// Sets the conditions for packets from one place to another. The reverse direction is
+    /// Sets the conditions for packets from one host to another. The reverse direction is
     /// unaffected.
     pub fn set(&self, from: usize, to: usize, conditions: Conditions) {
         self.relay.set(from, to, conditions);
     }
 
-    /// Sets the conditions of all links, as a function of the sender's and receiver's places.
+    /// Sets the conditions of all links, as a function of the sender's and receiver's hosts.
     pub fn set_all(&self, conditions: impl Fn(usize, usize) -> Conditions) {
         let places = 0..self.namespaces.0.len();
         for from in places.clone() {

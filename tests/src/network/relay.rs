@@ -24,9 +24,9 @@ pub(super) struct Relay {
 
 #[derive(Debug)]
 struct State {
-    /// Indexed by the places of sender and receiver.
+    /// Indexed by the hosts of sender and receiver.
     links: Vec<Vec<Link>>,
-    /// Indexed by place.
+    /// Indexed by host.
     addresses: Vec<Option<Ipv4Addr>>,
     lost_count: u64,
 }
@@ -108,9 +108,10 @@ impl Relay {
 }
 
 impl State {
-    /// Returns a packet's destination place and arrival time, or `None` if the packet is dropped.
+    /// Returns a packet's destination host and arrival time, or `None` if the packet is dropped.
     fn pass(&mut self, from: usize, bytes: &[u8], now: Duration) -> Option<(usize, Duration)> {
         let is_version_4 = bytes.first()? >> 4 == 4;
+        // The destination address in the IPv4 header.
         let address = <[u8; 4]>::try_from(bytes.get(16..20).filter(|_| is_version_4)?).ok()?;
         let to = self.addresses.iter().position(|it| *it == Some(address.into()))?;
         let due_at = self.links[from][to].pass(now, bytes.len());

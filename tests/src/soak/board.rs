@@ -61,7 +61,7 @@ impl Board {
             counters: Default::default(),
             done: BTreeMap::new(),
             failed: BTreeMap::new(),
-            latencies: Histogram::new(2).expect("two digits are possible"),
+            latencies: Histogram::new(2).expect("the precision is valid"),
             outage: Duration::ZERO,
             served_at: BTreeMap::new(),
             owed: BTreeMap::new(),

@@ -34,7 +34,8 @@ pub(super) fn is_shown(address: SocketAddr, certificate: &CertificateDer<'static
     let socket = TcpStream::connect_timeout(&address, REPLY_TIMEOUT)?;
     socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
     let connection = ClientConnection::new(Arc::new(config), HOST.try_into()?)?;
-    let (mut stream, mut reply) = (StreamOwned::new(connection, socket), [0; 7]);
+    let mut stream = StreamOwned::new(connection, socket);
+    let mut reply = [0; 7];
     stream.write_all(b"PING\r\n")?;
     stream.read_exact(&mut reply)?;
     if reply == *b"+PONG\r\n" { Ok(()) } else { Err(reply.escape_ascii().to_string().into()) }

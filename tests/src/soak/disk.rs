@@ -32,7 +32,7 @@ impl Disk {
         Ok(Self(directory.to_owned()))
     }
 
-    /// Consumes all free space except `spared_bytes`. Call it again to consume space that the node
+    /// Consumes all free space except `spare_bytes`. Call it again to consume space that the node
     /// has freed since.
     pub(super) fn fill(&self, spared_bytes: u64) -> Result<(), String> {
         let file = File::options().create(true).append(true).open(self.0.join("filler"));
@@ -54,8 +54,8 @@ impl Disk {
 
     /// Shuts the file system down: all further I/O fails, and data that is not yet on disk is lost.
     pub(super) fn shut_down(&self) -> Result<(), String> {
-        // `EXT4_IOC_SHUTDOWN` without a journal flush. This crate forbids unsafe code, so Perl makes
-        // the call.
+        // `EXT4_IOC_SHUTDOWN` without a journal flush. This crate forbids unsafe code, so Perl
+        // makes the call.
         let script = "open(D, '<', shift) && ioctl(D, 0x8004587D, $f = pack('L', 2)) or die $!";
         tool(&["perl", "-e", script, &self.0.to_string_lossy()]).map(drop)
     }

@@ -94,11 +94,8 @@ impl Injection<'_> {
             Fault::Certificates => return self.renew_certificates(),
             Fault::JoinAndLeave => return self.replace_member(),
         };
-        Ok(format!(
-            "{name} for {:.1?}{}",
-            self.lasts,
-            detail.map_err(|it| format!("{name}: {it}"))?
-        ))
+        let detail = detail.map_err(|error| format!("{name}: {error}"))?;
+        Ok(format!("{name} for {:.1?}{detail}", self.lasts))
     }
 
     fn choose(&mut self, is_fit: impl Fn(usize) -> bool) -> usize {
@@ -121,7 +118,8 @@ impl Injection<'_> {
     }
 
     fn disturb(&mut self, place: usize, fault: Fault) -> Result<String, String> {
-        let (other, way) = (self.choose(|it| it != place), self.rng.u8(..3));
+        let other = self.choose(|it| it != place);
+        let way = self.rng.u8(..3);
         let other_name = &self.stage.places[other].member.name;
         let network = self.stage.network.as_ref()?;
         let bad = Conditions {
@@ -156,7 +154,7 @@ impl Injection<'_> {
         for offset_ms in [offset_ms, 0] {
             self.stage.places[place].clock.as_ref()?.set(offset_ms)?;
             let member = self.stage.member(place);
-            self.board.until("the step of a clock", || {
+            self.board.until("the clock step", || {
                 let skew_ms = member.metric("gridkv_cluster_clock_skew_ms");
                 let is_seen = skew_ms.abs_diff(offset_ms.unsigned_abs().into()) < 150;
                 is_seen.then_some(()).ok_or_else(|| format!("it is {skew_ms} ms off"))
@@ -171,8 +169,9 @@ impl Injection<'_> {
     /// Fills the disk. The WAL still has space in files that it created earlier, so large values
     /// are written to use that up.
     fn fill_disk(&mut self, place: usize) -> Result<String, String> {
-        let (endpoint, ballast) = (self.stage.member(place).endpoint(), "b".repeat(100_000));
-        let (mut caller, mut count) = (Caller::new(vec![endpoint], None), 0);
+        let mut caller = Caller::new(vec![self.stage.member(place).endpoint()], None);
+        let ballast = "b".repeat(100_000);
+        let mut count = 0;
         let site = &mut self.stage.places[place];
         let disk = site.disk.as_ref()?;
         // `lsm` treats this much free space as full. If it really runs out of space, it needs a
@@ -195,7 +194,8 @@ impl Injection<'_> {
 
     fn slow_disk(&mut self, place: usize) -> Result<String, String> {
         let disk = self.stage.places[place].disk.as_ref()?;
-        let (began_at, mut count) = (Instant::now(), 0);
+        let began_at = Instant::now();
+        let mut count = 0;
         // Use a separate generator: the number of stalls depends on the machine, and must not
         // affect later faults.
         let mut rng = self.rng.fork();
@@ -270,7 +270,8 @@ impl Injection<'_> {
     /// Waits until slots have been rebalanced across `member_count` members. There is no overall
     /// time limit as long as migration makes progress.
     fn await_rebalancing(&mut self, member_count: usize) -> Result<(), String> {
-        let (elder, mut left) = (self.stage.member(ELDER), u64::MAX);
+        let elder = self.stage.member(ELDER);
+        let mut left = u64::MAX;
         while left > 0 {
             left = self.board.until("slots to move", || {
                 let status = elder.status();
@@ -289,7 +290,7 @@ impl Injection<'_> {
         self.await_rebalancing(4)?;
         self.stage.recover(self.board)?;
         let admin = self.stage.member(old).program().admin.to_string();
-        self.board.until("the order to leave", || {
+        self.board.until("`gridkv leave`", || {
             let ended = program::run(program::command(&["leave", "--no-wait", "--admin", &admin]));
             ended.status.success().then_some(()).ok_or(ended.err)
         })?;

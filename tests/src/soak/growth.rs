@@ -103,7 +103,7 @@ mod tests {
     const MB: f64 = 1e6;
     const RULE: Rule = Rule { noise: 2.0 * MB, per_data_byte: 3.0 };
 
-    /// Returns two hours of samples: 100 MB plus a 30 MB sawtooth and noise. `more` maps the time
+    /// Returns two hours of samples: 100 MB plus a 30 MB sawtooth and noise. `extra` maps the time
     /// in hours to an additional value and the data size.
     fn samples(more: impl Fn(f64) -> (f64, f64)) -> Vec<Point> {
         let mut rng = fastrand::Rng::with_seed(1);

@@ -2,10 +2,10 @@
 //! messages.
 //!
 //! It reads a key on its listening connection and modifies the key on another. Once the write is
-//! acknowledged, its node *owes* it an invalidation and a keyspace event. A closed connection
-//! cancels all debts, because the client then knows that it has missed something. The invalidation
-//! of all keys that follows most faults also settles owed invalidations. That would hide a lost
-//! one, so no fault starts until all earlier debts are settled.
+//! acknowledged, it expects an invalidation and a keyspace event. A closed connection cancels all
+//! pending notifications, because the client then knows that it has missed something. So does the
+//! invalidation of all keys that follows most faults. That would hide a lost invalidation, so no
+//! fault starts while an earlier notification is pending.
 //!
 //! Messages may be lost, but those of one publisher must not be duplicated or reordered.
 
@@ -76,7 +76,7 @@ impl Listener {
             self.caller.fail_over();
             return Ok(());
         }
-        // A second write would settle the debt of the first one.
+        // The notifications of a second write would pass for those of the first.
         let is_owed = subscription.debts.keys().any(|(_, key)| *key == name);
         if !is_owed && !matches!(found, Some(Value::Error(_))) {
             let (moves, serial) = (board.notes().moves, self.serial.to_string());
@@ -95,9 +95,9 @@ impl Listener {
         Ok(())
     }
 
-    /// Waits until all debts are settled and a published message is received.
+    /// Waits until no notification is pending and a published message is received.
     pub(super) fn settle(&mut self, board: &Board) -> Result<(), String> {
-        let verdict = board.until("what a listener is owed", || {
+        board.until("pending notifications", || {
             let mut subscription =
                 self.subscription.take().or_else(|| self.open(board)).ok_or("no connection")?;
             self.serial += 1;
@@ -114,8 +114,7 @@ impl Listener {
             }
             self.subscription = Some(subscription);
             Err(owed)
-        });
-        verdict?
+        })?
     }
 
     fn open(&mut self, board: &Board) -> Option<Subscription> {

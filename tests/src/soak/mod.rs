@@ -2,18 +2,18 @@
 //! one after another.
 //!
 //! ```text
-//!   a round:    samples ... a fault is held and healed ... the cluster recovers, all writers are served
-//!   a period:   rounds, with clients ... the clients stop ... every key is read from every node
-//!   a run:      periods ... kill -9 of all nodes ... every key is read again ... leak detection
+//! round:    sample ... inject and heal a fault ... the cluster recovers, all writers are served
+//! period:   rounds, with clients ... the clients stop ... every key is read from every node
+//! run:      periods ... kill -9 of all nodes ... every key is read again ... leak detection
 //! ```
 //!
 //! | file | content |
 //! |---|---|
-//! | `writer`, `listener` | the clients, which check each reply against `model` and [`key_model`](crate::cluster::key_model) |
-//! | `history` | optional clients whose histories an independent linearizability checker can verify |
-//! | `faults` | the faults, injected into the `stage` through its `disk`, `clock`, `certificate` and [`network`](crate::network) |
+//! | `writer`, `listener` | the clients, which check each reply against a `model` |
+//! | `history` | optional clients that record histories for a linearizability checker |
+//! | `faults` | the faults, injected into the `testbed` through its disks, clocks and network |
 //! | `samples`, `growth` | the sampled metrics, and leak detection |
-//! | `board` | state shared between threads |
+//! | `monitor` | state shared between threads |
 //!
 //! A run fails on a wrong reply, an unexpected node exit, a leak, or an expected event that has not
 //! happened after three minutes. Slowness alone does not fail it. Faults that the machine cannot
@@ -53,6 +53,7 @@ use crate::client::text;
 use crate::cluster::Endpoint;
 use crate::cluster::caller::{CallOutcome, Caller};
 
+const NODE_COUNT: usize = 3;
 const WRITER_COUNT: u16 = 4;
 const LISTENER_COUNT: u16 = 2;
 const HISTORY_CLIENT_COUNT: usize = 4;
@@ -98,13 +99,13 @@ pub fn run(
     interrupted: Arc<AtomicBool>,
     print_line: fn(&str),
 ) -> Result<(), String> {
-    let (board, mut rng) = (Board::new(interrupted), Rng::with_seed(options.seed));
+    let board = Board::new(interrupted);
+    let mut rng = Rng::with_seed(options.seed);
     let samples = Samples::new(&options.out.join("samples.tsv")).map_err(|it| it.to_string())?;
     let mut stage = Stage::build(options)?;
     let (mut possible, mut skipped) = (Vec::new(), Vec::new());
-    for (fault, name) in
-        FAULTS.into_iter().filter(|it| options.faults.iter().any(|name| name == it.1))
-    {
+    let is_selected = |name: &str| options.faults.iter().any(|it| it == name);
+    for (fault, name) in FAULTS.into_iter().filter(|(_, name)| is_selected(name)) {
         if let Some(why) = fault.obstacle(&stage) {
             print_line(&format!("SKIPPED {name}: {why}"));
             skipped.push(name);
@@ -115,7 +116,7 @@ pub fn run(
     if possible.is_empty() {
         return Err("none of the selected faults can be injected on this machine".to_owned());
     }
-    for _ in 0..3 {
+    for _ in 0..NODE_COUNT {
         stage.add(&board)?;
     }
     stage.recover(&board)?;
@@ -124,7 +125,7 @@ pub fn run(
     let listener = |number: u16| Listener::new(number, stage.endpoints(number.into()), rng.fork());
     let numbers = WRITER_COUNT..WRITER_COUNT + LISTENER_COUNT;
     let mut listeners: Vec<Listener> = numbers.map(listener).collect();
-    let (began_at, deck, outages) = (Instant::now(), Vec::new(), BTreeMap::new());
+    let began_at = Instant::now();
     let mut soak = Soak {
         options,
         board: &board,
@@ -134,8 +135,8 @@ pub fn run(
         samples,
         began_at,
         possible,
-        deck,
-        outages,
+        deck: Vec::new(),
+        outages: BTreeMap::new(),
     };
     let histories = options.has_histories.then(|| Histories::new(options.out.clone()));
     while began_at.elapsed() < options.duration {
@@ -166,12 +167,8 @@ struct Soak<'a> {
 impl Soak<'_> {
     fn say(&self, line: &str) {
         let seconds = self.began_at.elapsed().as_secs();
-        (self.print_line)(&format!(
-            "{}:{:02}:{:02} {line}",
-            seconds / 3_600,
-            seconds / 60 % 60,
-            seconds % 60
-        ));
+        let (hours, minutes, seconds) = (seconds / 3_600, seconds / 60 % 60, seconds % 60);
+        (self.print_line)(&format!("{hours}:{minutes:02}:{seconds:02} {line}"));
     }
 
     /// Runs clients and rounds until the next full check is due.
@@ -253,9 +250,10 @@ impl Soak<'_> {
         // dead.
         let longest = (self.options.fault_interval / 3).max(Duration::from_secs(6));
         let lasts = longest.mul_f64(0.05 + 0.95 * self.rng.f64());
-        let (board, failed) = (self.board, |why| format!("{name}: {why}"));
+        let board = self.board;
+        let failed = |why| format!("{name}: {why}");
         let due_at = Instant::now();
-        board.until("what a listener is owed", || {
+        board.until("pending notifications", || {
             let notes = board.notes();
             let unpaid = notes.owed.values().find(|(since, _)| *since < due_at);
             unpaid.map_or(Ok(()), |(_, what)| Err(what.clone()))
@@ -295,7 +293,8 @@ impl Soak<'_> {
 
     /// Verifies every key on every node against the clients' models.
     fn check_all(&mut self, writers: &mut [Writer]) -> Result<(), String> {
-        let (board, mut key_count) = (self.board, 0);
+        let board = self.board;
+        let mut key_count = 0;
         for place in self.stage.running() {
             let member = self.stage.member(place);
             let (node, name) = (&member.endpoint(), &member.name);
@@ -328,16 +327,15 @@ impl Soak<'_> {
 
     fn report(&mut self, skipped: &[&str]) -> Result<(), String> {
         let (print_line, notes) = (self.print_line, self.board.notes());
-        print_line(&format!(
-            "\nsucceeded or arrived: {:?}\nfailed: {:?}\n",
-            notes.done, notes.failed
-        ));
+        print_line(&format!("\nsucceeded or arrived: {:?}", notes.done));
+        print_line(&format!("failed: {:?}\n", notes.failed));
         for (name, outages) in &mut self.outages {
             outages.sort_unstable();
-            let (count, median, most) =
-                (outages.len(), outages[outages.len() / 2], outages[outages.len() - 1]);
+            let count = outages.len();
+            let (median, most) = (outages[count / 2], outages[count - 1]);
             print_line(&format!(
-                "{name:<16}{count:>4} times; longest wait {median:.1?} at the median, {most:.1?} at most"
+                "{name:<16}{count:>4} times; longest wait {median:.1?} at the median, {most:.1?} \
+                 at most"
             ));
         }
         print_line("");
@@ -357,8 +355,8 @@ impl Soak<'_> {
 
 /// Checks the shared counters, and that a scan returns exactly the keys that exist.
 fn check_rest(board: &Board, node: &Endpoint, writers: &[Writer]) -> Result<(), String> {
-    let (counters, mut reader) =
-        (board.notes().counters.clone(), Reader::new(board, node, "linearizable"));
+    let counters = board.notes().counters.clone();
+    let mut reader = Reader::new(board, node, "linearizable");
     for (index, counter) in counters.iter().enumerate() {
         let name = format!("shared:{index}");
         reader.check(&["GET", &name], |it| counter.check(text(it).parse().unwrap_or(0)))?;

@@ -130,7 +130,8 @@ impl Content {
     }
 
     fn apply(&mut self, step: &Step) -> Value {
-        let (was_there, old) = (self.is_there(), self.text.as_ref().map_or(Value::Null, bulk));
+        let was_there = self.is_there();
+        let old = self.text.as_ref().map_or(Value::Null, bulk);
         let text = |value: &str| Self { text: Some(value.into()), ..Self::default() };
         let (next, reply) = match step {
             Step::Get => return old,
@@ -165,7 +166,8 @@ impl Content {
                 sum
             }
             Step::SetBit(at, bit) => {
-                let (text, mask) = (self.text.get_or_insert_default(), 0x80 >> (at % 8));
+                let text = self.text.get_or_insert_default();
+                let mask = 0x80 >> (at % 8);
                 text.resize(text.len().max(at / 8 + 1), 0);
                 let old = text[at / 8];
                 text[at / 8] = if *bit { old | mask } else { old & !mask };
@@ -222,7 +224,7 @@ impl Key {
         let Some(first) = outcomes.iter().position(|(_, (_, expected))| expected == reply) else {
             let expected: Vec<_> = outcomes.iter().map(|(_, (_, reply))| shown(reply)).collect();
             let request: String = format!("{request:?}").chars().take(300).collect();
-            return Err(format!("{request} is answered {}, not {expected:?}", shown(reply)));
+            return Err(format!("{request} returned {}, not {expected:?}", shown(reply)));
         };
         let has_written = fitting().all(|(old, (new, _))| *old != new);
         let kept = outcomes[first..].iter().filter_map(|(old, (new, expected))| {
@@ -234,7 +236,7 @@ impl Key {
         Ok(())
     }
 
-    /// Returns `true` if the key may exist (with `is_there`) or may be absent (without it).
+    /// Returns true if some possible content agrees with `exists`.
     pub(super) fn allows(&self, is_there: bool) -> bool {
         self.0.iter().any(|content| content.is_there() == is_there)
     }

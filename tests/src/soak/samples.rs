@@ -1,6 +1,6 @@
 //! The metrics that the soak test samples between faults, and the report of their growth.
 //!
-//! Per-process metrics come from the `ELDER` node, which is never restarted by a fault. State that
+//! Per-process metrics come from the anchor node, which is never restarted by a fault. State that
 //! outlives a process is also sampled on the other nodes, where crashes may leave garbage.
 //! Latencies are fitted and reported but never fail a run, because they depend as much on the
 //! machine as on the server.
@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::board::Board;
-use super::growth::{DURATION_MIN, Point, Rule, Verdict, fit};
+use super::growth::{DURATION_MIN, Fit, Point, Rule, Verdict, fit};
 use super::stage::{ELDER, Stage};
 use crate::cluster::Member;
 
@@ -116,18 +116,19 @@ impl Samples {
             values.sort_unstable_by(f64::total_cmp);
             let [least, median, most] = [0, 1, 2].map(|half| values[(values.len() - 1) * half / 2]);
             let found = fit(&points, rule.unwrap_or(Rule { noise: 0.0, per_data_byte: 0.0 }));
-            let verdict = found.map_or_else(String::new, |it| {
-                let judged =
-                    format!("  {:?}: {:+.1}, tolerated {:.1}", it.verdict, it.growth, it.tolerance);
-                format!("{:>+10.1}{}", it.per_hour, if rule.is_some() { &judged } else { "" })
-            });
+            let verdict =
+                found.map_or_else(String::new, |Fit { growth, per_hour, tolerance, verdict }| {
+                    let judged = format!("  {verdict:?}: {growth:+.1}, tolerated {tolerance:.1}");
+                    format!("{per_hour:>+10.1}{}", if rule.is_some() { &judged } else { "" })
+                });
             print_line(&format!("{name:<26}{least:>10.1}{median:>10.1}{most:>10.1}{verdict}"));
             verdicts.extend(rule.and(found).map(|it| (it.verdict, name)));
         }
         if verdicts.is_empty() {
             let (count, minutes) = (self.rows.len(), DURATION_MIN.as_secs() / 60);
             print_line(&format!(
-                "GROWTH NOT EVALUATED: {count} samples are too few, or span less than {minutes} minutes"
+                "GROWTH NOT EVALUATED: {count} samples are too few, or span less than {minutes} \
+                 minutes"
             ));
             return Ok("growth not evaluated".to_owned());
         }

@@ -1,8 +1,8 @@
 //! The nodes of a soak test, with their network, disks and clocks where this machine supports them.
 //!
-//! There are four node positions (*places*). One is empty except while a member is being replaced.
-//! The node in the first place, the *elder*, runs for the whole test, because a restart would hide
-//! its leaks.
+//! There are four *sites*, each with the resources for one node. One is empty except while a member
+//! is being replaced. The node of the first site, the *anchor*, runs for the whole test, because a
+//! restart would hide its leaks.
 
 use std::io::Write as _;
 use std::net::SocketAddr;
@@ -51,10 +51,11 @@ pub(super) struct Place {
 }
 
 impl Stage {
-    /// Prepares the places without starting any node.
+    /// Prepares the sites without starting any node.
     pub(super) fn build(options: &Options) -> Result<Self, String> {
         let root = tempfile::tempdir().map_err(|error| error.to_string())?;
-        let (mut network, mut places) = (Network::build(PLACE_COUNT, options.seed), Vec::new());
+        let mut network = Network::build(PLACE_COUNT, options.seed);
+        let mut places = Vec::new();
         for index in 0..usize::from(PLACE_COUNT) {
             let directory = root.path().join(index.to_string());
             let mounted = directory.join("disk");
@@ -84,38 +85,39 @@ impl Stage {
         &mut self.places[place].member
     }
 
-    /// Returns the places that have a running node.
+    /// Returns the sites that have a running node.
     pub(super) fn running(&self) -> Vec<usize> {
         (0..self.places.len()).filter(|it| self.places[*it].member.is_running()).collect()
     }
 
-    /// Returns the endpoints of all places, rotated to start at `first`.
+    /// Returns the endpoints of all sites, rotated to start at `first`.
     pub(super) fn endpoints(&self, first: usize) -> Vec<Endpoint> {
         let mut all: Vec<_> = self.places.iter().map(|it| it.member.endpoint()).collect();
         all.rotate_left(first % self.places.len());
         all
     }
 
-    /// Starts a new node in an empty place. The first node bootstraps the cluster.
+    /// Starts a new node in an empty site. The first node bootstraps the cluster.
     pub(super) fn add(&mut self, board: &Board) -> Result<usize, String> {
         let empty = self.places.iter().position(|it| !it.member.is_running());
-        let place = empty.expect("a place is empty");
+        let place = empty.expect("one site is empty");
         self.name_count += 1;
         let name = format!("n{}", self.name_count);
         let member = self.member(place);
-        // The directory does not exist if the place has never had a node.
+        // The directory does not exist if the site has never had a node.
         let _ = std::fs::remove_dir_all(&member.data);
         member.set("--node-id", &name);
         member.name = name;
         self.start(board, place).map(|()| place)
     }
 
-    /// Starts the node in a place, with the current secret and the current addresses of the other
+    /// Starts the node in a site, with the current secret and the current addresses of the other
     /// nodes.
     pub(super) fn start(&mut self, board: &Board, place: usize) -> Result<(), String> {
         let address = |other: usize| self.places[other].member.address.to_string();
         let others: Vec<String> = self.running().into_iter().map(address).collect();
-        let (secret, is_first) = (format!("secret-{}", self.secret), self.name_count == 1);
+        let secret = format!("secret-{}", self.secret);
+        let is_first = self.name_count == 1;
         let member = self.member(place);
         member.set("--cluster-secret", &secret);
         member.set("--bootstrap", &is_first.to_string());
@@ -123,7 +125,8 @@ impl Stage {
             member.set("--join", &others.join(","));
         }
         member.launch();
-        let (what, program) = (format!("the start of {}", member.name), member.program());
+        let what = format!("the start of {}", member.name);
+        let program = member.program();
         board.until(&what, || match program.wait_until_ready() {
             Err(log) if program.ended().is_some() => Ok(Err(format!("{what} has failed: {log}"))),
             ready => ready.map(Ok),
@@ -179,10 +182,12 @@ impl Stage {
     }
 
     fn is_healthy(&mut self) -> Result<(), String> {
-        let (running, mut first_epoch) = (self.running(), None);
+        let running = self.running();
+        let mut first_epoch = None;
         for place in &running {
             let member = self.member(*place);
-            let (status, (code, why)) = (member.status(), member.program().page("/readyz/writes"));
+            let status = member.status();
+            let (code, why) = member.program().page("/readyz/writes");
             let is_healthy = code == 200
                 && status["verdict"] == "ok"
                 && status["moving"] == 0

@@ -2,10 +2,10 @@
 //!
 //! | keys | level | checked by |
 //! |---|---|---|
-//! | `book:*`: strings that are set and deleted, and some that persist for the whole run | `quorum` | a [`KeyModel`] |
-//! | `model:*`: strings, counters, bits and hashes, used directly, in `MULTI` and in scripts | `linearizable` | one [`Key`] each |
-//! | `shared:*`: counters shared by all clients | `quorum` | the board |
-//! | `brief:*`: unique keys that expire or are deleted, which creates tombstones | `linearizable` | the clock |
+//! | `book:*`: strings that are set and deleted, or written once | `quorum` | a [`KeyModel`] |
+//! | `model:*`: all types, also in `MULTI` and scripts | `linearizable` | one [`Key`] each |
+//! | `shared:*`: counters shared by all clients | `quorum` | the monitor |
+//! | `brief:*`: unique keys that expire or are deleted | `linearizable` | the clock |
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -69,7 +69,6 @@ impl Cooldown {
     }
 }
 
-/// A short-lived key.
 #[derive(Debug)]
 struct Brief {
     name: String,
@@ -143,9 +142,7 @@ impl Writer {
             CallOutcome::Value(reply) if reply == ok() || reply == Value::Integer(1) => {
                 WriteOutcome::Done
             }
-            CallOutcome::Value(other) => {
-                return Err(format!("{name}: a write is answered {other:?}"));
-            }
+            CallOutcome::Value(other) => return Err(format!("{name}: a write returned {other:?}")),
             CallOutcome::Refused(_) => WriteOutcome::Refused,
             CallOutcome::Unknown(_) => WriteOutcome::Unknown,
         };
@@ -216,13 +213,14 @@ impl Writer {
 
     fn use_shared(&mut self, board: &Board) -> Result<(), String> {
         let index = self.rng.usize(..board.notes().counters.len());
-        let (name, floor) = (format!("shared:{index}"), board.notes().counters[index].begin());
+        let name = format!("shared:{index}");
+        let floor = board.notes().counters[index].begin();
         match board.ask(&mut self.plain, "shared counters", &[vec!["INCR", &name]])? {
             CallOutcome::Value(Value::Integer(reply)) => {
                 let checked = board.notes().counters[index].answered(floor, reply);
                 return checked.map_err(|wrong| format!("{name}: {wrong}"));
             }
-            CallOutcome::Value(other) => return Err(format!("{name}: INCR is answered {other:?}")),
+            CallOutcome::Value(other) => return Err(format!("{name}: INCR returned {other:?}")),
             CallOutcome::Refused(_) => board.notes().counters[index].refused(),
             CallOutcome::Unknown(_) => {}
         }
@@ -232,7 +230,8 @@ impl Writer {
     /// Reads, deletes or creates a short-lived key. Reads cover both expired and live keys. Most
     /// keys are never accessed again.
     fn use_brief(&mut self, board: &Board) -> Result<(), String> {
-        let (asked_at, kind) = (Instant::now(), self.rng.u8(..6));
+        let asked_at = Instant::now();
+        let kind = self.rng.u8(..6);
         let brief = match kind {
             0 | 1 => self.briefs.pop_back(),
             2 if self.briefs.front().is_some_and(|it| it.gone_at < asked_at) => {
@@ -260,7 +259,8 @@ impl Writer {
 
     fn make_brief(&mut self, board: &Board) -> Result<(), String> {
         let name = format!("brief:{}:{}", self.number, self.serial);
-        let (life, asked_at) = (BRIEF_LIFE.as_millis().to_string(), Instant::now());
+        let life = BRIEF_LIFE.as_millis().to_string();
+        let asked_at = Instant::now();
         let words = vec!["SET", &name, &name, "PX", &life];
         if board.ask(&mut self.linearizable, "expiry", &[words])? == CallOutcome::Value(ok()) {
             let lives_until = asked_at + BRIEF_LIFE - CLOCK_MARGIN;
@@ -318,15 +318,15 @@ impl Writer {
             }
             for key in 0..MODEL_KEY_COUNT {
                 let (request, name) = (whole_read(key), self.model_name(key));
-                let (mut copy, model) = (self.keys[key].0.clone(), &mut self.keys[key].0);
-                let model = if settles { model } else { &mut copy };
+                let mut copy = self.keys[key].0.clone();
+                let model = if settles { &mut self.keys[key].0 } else { &mut copy };
                 reader.check(&request.commands(&name)[0], |it| model.answered(&request, it))?;
             }
         }
         Ok(BOOK_KEY_COUNT + MODEL_KEY_COUNT)
     }
 
-    /// Checks which of the client's keys a scan returned, and removes them from `shown`.
+    /// Checks which of the client's keys a scan returned, and removes them from `scanned`.
     pub(super) fn check_shown(&self, shown: &mut BTreeSet<String>) -> Result<(), String> {
         let mut check = |name: String, allows: &dyn Fn(bool) -> bool| {
             let is_shown = shown.remove(&name);
@@ -381,7 +381,7 @@ pub(super) fn scan_all(
         let outcome = ask(&["SCAN", &cursor, "MATCH", pattern, "COUNT", "500"])?;
         let CallOutcome::Value(Value::Array(reply)) = outcome else { return Ok(None) };
         let [next, Value::Array(names)] = &reply[..] else {
-            return Err(format!("SCAN is answered {reply:?}"));
+            return Err(format!("SCAN returned {reply:?}"));
         };
         shown.extend(names.iter().map(text));
         cursor = text(next);
@@ -400,6 +400,6 @@ fn bytes(reply: &Value) -> Result<Option<&[u8]>, String> {
     match reply {
         Value::Null => Ok(None),
         Value::Bulk(bytes) => Ok(Some(bytes)),
-        other => Err(format!("GET is answered {other:?}")),
+        other => Err(format!("GET returned {other:?}")),
     }
 }

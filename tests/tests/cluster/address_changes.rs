@@ -13,16 +13,14 @@ use gridkv_tests::seed;
 use gridkv_tests::until;
 use rustix::process::Signal;
 
+use crate::util::unset;
+
 /// Gives a stopped node a new address, and the addresses of all nodes as seeds.
 fn reconfigure(member: &mut Member, address: SocketAddr, all: &[SocketAddr]) {
-    let is_of = |option: &str| ["--cluster", "--join", "--bootstrap"].contains(&option);
-    while let Some(at) = member.arguments.iter().position(|it| is_of(it)) {
-        member.arguments.drain(at..at + 2);
-    }
+    unset(member, "--bootstrap");
     let all: Vec<String> = all.iter().map(ToString::to_string).collect();
-    let options = ["--cluster".to_owned(), address.to_string(), "--join".to_owned(), all.join(",")];
-    member.arguments.extend(options);
-    member.address = address;
+    member.set("--join", &all.join(","));
+    member.move_to(address);
 }
 
 /// Kills all nodes and restarts them at these addresses.
@@ -42,7 +40,8 @@ fn restart_at(cluster: &mut Cluster, addresses: &[SocketAddr]) {
 fn reported_addresses(member: &mut Member) -> [BTreeSet<String>; 2] {
     let status = member.status();
     let members = status["members"].as_array().expect("members").iter();
-    let addresses = members.map(|it| it["address"].as_str().expect("a text").to_owned()).collect();
+    let addresses =
+        members.map(|it| it["address"].as_str().expect("a string").to_owned()).collect();
     let nodes = text(&member.connect().ask("CLUSTER NODES"));
     let client = |line: &str| {
         let (address, _) = line.split_once('@').expect("a port for nodes");
@@ -61,7 +60,7 @@ fn survives_moves(spec: &Spec, seed: u64) {
     for addresses in [&elsewhere[..], &turned[..]] {
         restart_at(&mut cluster, addresses);
         let started = Instant::now();
-        load.wait_for_streak("they serve where they are", 30);
+        load.wait_for_streak("service at the new addresses", 30);
         say(&format!("{:.2?} after their start all clients are served", started.elapsed()));
         cluster.wait_until_healthy();
         let clients = cluster.members.iter_mut().map(|it| it.program().address.to_string());

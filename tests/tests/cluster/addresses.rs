@@ -1,13 +1,7 @@
 //! Announced addresses and host names for nodes and clients.
 
-use gridkv_tests::cluster::{Cluster, Member, Spec};
+use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::program::{command, run};
-
-/// Returns the value of an option in a node's arguments.
-fn value<'a>(member: &'a mut Member, option: &str) -> Option<&'a mut String> {
-    let at = member.arguments.iter().position(|it| it == option)?;
-    member.arguments.get_mut(at + 1)
-}
 
 #[test]
 fn members_are_found_by_host_names() {
@@ -15,13 +9,11 @@ fn members_are_found_by_host_names() {
     let seed = format!("nobody.invalid:7380,localhost:{}", cluster.members[0].address.port());
     for member in &mut cluster.members {
         let port = member.address.port();
-        *value(member, "--cluster").expect("it has one") = format!("0.0.0.0:{port}");
-        member.arguments.extend(["--cluster-announce".to_owned(), format!("localhost:{port}")]);
-        if let Some(join) = value(member, "--join") {
-            join.clone_from(&seed);
-        }
+        member.set("--cluster", &format!("0.0.0.0:{port}"));
+        member.set("--cluster-announce", &format!("localhost:{port}"));
     }
     for joiner in [2, 1] {
+        cluster.members[joiner].set("--join", &seed);
         cluster.members[joiner].start();
         let unknown = ["cannot resolve seed host name", "nobody.invalid"];
         cluster.members[joiner].wait_for_log(&unknown);
@@ -59,7 +51,7 @@ fn unreachable_address_is_not_announced() {
         ("--cluster 127.0.0.1:1 --join node-1", "join", such_as),
     ] {
         let place = tempfile::tempdir().expect("a directory");
-        let data = place.path().to_str().expect("a text");
+        let data = place.path().to_str().expect("a string");
         let mut words = vec!["--data", data, "--admin", "off"];
         words.extend(arguments.split(' '));
         let ended = run(command(&words));

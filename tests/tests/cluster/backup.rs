@@ -7,9 +7,17 @@ use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::program::{Ended, Program, command, run};
 use gridkv_tests::until;
 
+use crate::util::{run_admin, set_keys};
+
 pub(crate) fn snapshot(cluster: &mut Cluster, name: &str) -> Ended {
-    let admin = cluster.members[1].program().admin.to_string();
-    run(command(&["snapshot", name, "--cluster", "--admin", &admin]))
+    run_admin(cluster, 1, &["snapshot", name, "--cluster"])
+}
+
+fn restore_into(data: &str, from: &[&String], options: &[&str]) -> Ended {
+    let mut args = vec!["restore", "--data", data];
+    args.extend(options);
+    args.extend(from.iter().flat_map(|path| ["--from", path.as_str()]));
+    run(command(&args))
 }
 
 /// An empty snapshot would only be discovered on the day it is needed.
@@ -26,9 +34,7 @@ fn members_without_files_refuse_snapshots() {
 fn cluster_snapshot_restores_into_one_node() {
     let mut cluster = Cluster::start(3, &Spec::file().with("--shards 3 --sync-log 64KiB"));
     let mut client = cluster.members[0].connect();
-    for key in 0..300 {
-        assert_eq!(client.ask(&format!("SET key:{key} old")), ok());
-    }
+    set_keys(&mut client, 300, "old");
     cluster.members[2].kill();
     cluster.wait_for_state(0, 2, "dead");
     for key in 0..100 {
@@ -40,26 +46,16 @@ fn cluster_snapshot_restores_into_one_node() {
     cluster.members[2].start();
     cluster.wait_until_healthy();
     cluster.wait_until_ready();
-    let taken = snapshot(&mut cluster, "whole");
-    assert!(taken.status.success(), "{}", taken.err);
+    let whole = paths_of(&snapshot(&mut cluster, "whole"));
     assert_eq!(client.ask("SET later value"), ok());
-    let second = snapshot(&mut cluster, "second");
-    let paths = |ended: &Ended| -> Vec<String> {
-        let lines = ended.out.lines();
-        lines.map(|line| line.split_once(' ').expect("a name and a path").1.to_owned()).collect()
-    };
-    let (whole, second) = (paths(&taken), paths(&second));
+    let second = paths_of(&snapshot(&mut cluster, "second"));
     assert_eq!((whole.len(), second.len()), (3, 3));
 
     let place = tempfile::tempdir().unwrap();
     let data = place.path().join("restored").display().to_string();
-    let restore = |from: &[&String]| {
-        let from = from.iter().flat_map(|path| ["--from", path.as_str()]);
-        run(command(&["restore", "--data", &data].into_iter().chain(from).collect::<Vec<_>>()))
-    };
-    let mixed = restore(&[&whole[0], &second[1]]);
+    let mixed = restore_into(&data, &[&whole[0], &second[1]], &[]);
     assert!(mixed.err.contains("were not taken together"), "{mixed:?}");
-    let restored = restore(&whole.iter().collect::<Vec<_>>());
+    let restored = restore_into(&data, &whole.iter().collect::<Vec<_>>(), &[]);
     assert!(restored.status.success(), "{restored:?}");
     assert!(restored.out.contains("restored 200 keys"), "{restored:?}");
     let node = Program::start(&["--cores", "1", "--storage", "file", "--data", &data]);
@@ -89,15 +85,7 @@ fn member_snapshot_contains_all_its_replicas() {
     let mut restore = |from: &[&String], options: &[&str]| {
         restored_count += 1;
         let data = place.path().join(restored_count.to_string()).display().to_string();
-        let from = from.iter().flat_map(|path| ["--from", path.as_str()]);
-        let options = options.iter().copied();
-        run(command(
-            &["restore", "--data", &data]
-                .into_iter()
-                .chain(options)
-                .chain(from)
-                .collect::<Vec<_>>(),
-        ))
+        restore_into(&data, from, options)
     };
     for (member_count, key_count) in [(3, 300), (5, 2_000)] {
         let mut cluster = Cluster::start(member_count, &Spec::file().with("--shards 3"));
@@ -131,7 +119,7 @@ fn member_snapshot_records_the_last_flush() {
     let cleared = |cluster: &mut Cluster, name| {
         let paths = paths_of(&snapshot(cluster, name));
         let (_, note) = Directory::open_snapshot(paths[1].as_ref()).unwrap();
-        note.part.expect("it is of a member").cleared
+        note.part.expect("a member's snapshot").cleared
     };
     let before = cleared(&mut cluster, "before");
     let mut client = cluster.members[1].connect();
@@ -152,7 +140,7 @@ fn member_snapshot_records_a_concurrent_flush() {
         let taker = scope.spawn(|| snapshot(&mut cluster, "all"));
         let mut is_begun =
             || text(&client.ask("INFO persistence")).contains("bgsave_in_progress:1");
-        until("the snapshot is begun", || taker.is_finished() || is_begun());
+        until("the snapshot starts", || taker.is_finished() || is_begun());
         assert_eq!(client.ask("FLUSHALL"), ok());
         let flushed_at = std::time::UNIX_EPOCH.elapsed().unwrap();
         (taker.join().unwrap(), flushed_at)
@@ -160,7 +148,7 @@ fn member_snapshot_records_a_concurrent_flush() {
     let (_, note) = Directory::open_snapshot(paths_of(&taken)[1].as_ref()).unwrap();
     // On a busy machine, the flush may occur after the cut.
     if flushed_at.as_millis() < note.cut.wall().as_millis().into() {
-        assert!(note.part.expect("it is of a member").cleared > gridkv::Version::ZERO);
+        assert!(note.part.expect("a member's snapshot").cleared > gridkv::Version::ZERO);
     }
 }
 

@@ -6,11 +6,14 @@ use std::time::SystemTime;
 
 use gridkv_cluster::WallTime;
 use gridkv_cluster::identity::{DatagramSeal, Identity, Local, Security, Trust};
+use gridkv_cluster::wire::frame::{FrameWriter, Kind};
 use gridkv_cluster::wire::preamble::{CONTROL, Preamble};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::ok;
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::{DEADLINE, until};
+
+use crate::util::set_keys;
 
 const REFUSED: &str = "gridkv_cluster_links_refused_total";
 const DATAGRAMS_REFUSED: &str = "gridkv_cluster_datagrams_refused_total";
@@ -25,13 +28,11 @@ fn noise(len: usize) -> Vec<u8> {
 /// Sends bytes on a new connection and waits until the node closes it.
 fn is_closed_on(address: SocketAddr, bytes: &[u8]) {
     let mut stream = TcpStream::connect(address).expect("the port is open");
-    stream.set_read_timeout(Some(DEADLINE)).expect("a time");
+    stream.set_read_timeout(Some(DEADLINE)).expect("the timeout is not zero");
     // The node may close the connection before everything is written.
     let _ = stream.write_all(bytes);
-    let mut rest = Vec::new();
-    match stream.read_to_end(&mut rest) {
-        Ok(_) => {}
-        Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "{bytes:?}"),
+    if let Err(error) = stream.read_to_end(&mut Vec::new()) {
+        assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "{bytes:?}");
     }
 }
 
@@ -46,12 +47,7 @@ fn garbage_on_cluster_port_is_harmless() {
     let with_preamble = |bytes: &[u8]| [&preamble[..], bytes].concat();
     // A well-formed frame header that announces a 4 GB body.
     let mut giant = vec![0; 48];
-    gridkv_cluster::wire::frame::FrameWriter::default().write(
-        gridkv_cluster::wire::frame::Kind::Handshake,
-        0,
-        &[0; 8],
-        &mut giant,
-    );
+    FrameWriter::default().write(Kind::Handshake, 0, &[0; 8], &mut giant);
     let mut giant = giant.split_off(48);
     giant[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
     let other_shard = Preamble::new(999, false).encode();
@@ -85,11 +81,8 @@ fn idle_connection_flood_uses_bounded_memory() {
     let mut client = cluster.members[0].connect();
     let before = cluster.members[0].program().resident_bytes();
     let silent: Vec<TcpStream> = (0..2_000).map(|_| TcpStream::connect(address).unwrap()).collect();
-    for number in 0..100 {
-        assert_eq!(client.ask(&format!("SET key:{number} value")), ok());
-    }
-    let refused = |cluster: &mut Cluster| cluster.members[0].metric(REFUSED);
-    until("most were turned away", || refused(&mut cluster) >= 1_500);
+    set_keys(&mut client, 100, "value");
+    until("most connections are refused", || cluster.members[0].metric(REFUSED) >= 1_500);
     let grown = cluster.members[0].program().resident_bytes().saturating_sub(before);
     assert!(grown < 32 << 20, "{grown} bytes for unauthenticated connections");
     drop(silent);
@@ -128,7 +121,7 @@ fn replayed_or_altered_datagrams_are_dropped() {
     let mut keys: Vec<String> = cluster.members.iter().map(Member::keygen).collect();
     keys.push(trusted.identity.public().to_string());
     for member in &mut cluster.members {
-        member.arguments.extend(["--trusted-keys".to_owned(), keys.join(",")]);
+        member.set("--trusted-keys", &keys.join(","));
     }
     cluster.start_all();
     let before = cluster.members[0].metric(DATAGRAMS_REFUSED);
@@ -148,6 +141,7 @@ fn replayed_or_altered_datagrams_are_dropped() {
         caught[at] ^= 1;
     }
     send(&seal(&untrusted));
+    // Four replays, six altered datagrams and one from an untrusted sender.
     let refused = 4 + 6 + 1;
     until("all but one are refused", || {
         cluster.members[0].metric(DATAGRAMS_REFUSED) >= before + refused

@@ -5,13 +5,13 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::process::say;
-use gridkv_tests::program::{command, run};
 use gridkv_tests::until;
+
+use crate::util::{run_admin, scan};
 
 /// Returns the output of `gridkv status --json`.
 fn status_of(cluster: &mut Cluster, index: usize) -> serde_json::Value {
-    let admin = cluster.members[index].program().admin.to_string();
-    let ended = run(command(&["status", "--json", "--admin", &admin]));
+    let ended = run_admin(cluster, index, &["status", "--json"]);
     assert!(ended.status.success(), "{ended:?}");
     serde_json::from_str(&ended.out).expect("it is JSON")
 }
@@ -36,8 +36,7 @@ fn nodes_wait_for_a_late_seed() {
         })
         .collect();
     assert_eq!(epochs, [epochs[0]; 3]);
-    let table = cluster.members[0].program().admin.to_string();
-    let ended = run(command(&["status", "--admin", &table]));
+    let ended = run_admin(&mut cluster, 0, &["status"]);
     assert!(ended.status.success() && ended.out.contains("n3"), "{ended:?}");
     assert_eq!(cluster.members[1].connect().ask("SET key value"), Value::Simple(b"OK".to_vec()));
 }
@@ -172,18 +171,7 @@ pub(crate) fn check_cross_node_reads(cluster: &mut Cluster) {
 fn scan_all(cluster: &mut Cluster) {
     for member in &mut cluster.members {
         let mut client = member.connect();
-        let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
-        loop {
-            let Value::Array(reply) = client.ask(&format!("SCAN {cursor} COUNT 10")) else {
-                panic!("a cursor and keys")
-            };
-            let Value::Array(found) = &reply[1] else { panic!("keys") };
-            keys.extend(found.iter().map(text));
-            cursor = text(&reply[0]);
-            if cursor == "0" {
-                break;
-            }
-        }
+        let mut keys = scan(&mut client, "COUNT 10");
         keys.sort_unstable();
         let mut expected: Vec<String> = (0..50).map(|number| format!("few:{number}")).collect();
         expected.extend((0..3).flat_map(|by| (0..20).map(move |it| format!("by:{by}:{it}"))));
@@ -344,7 +332,7 @@ fn key_expires_once_for_all_nodes() {
             clients[1].ask("DEL counter");
         }
         let mut asked = 0;
-        until("the key ends", || {
+        until("the key expires", || {
             asked += 1;
             clients[asked % 3].ask("GET counter") == Value::Null
         });

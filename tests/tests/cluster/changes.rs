@@ -5,8 +5,10 @@ use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::load::{Account, Load, Options};
 use gridkv_tests::cluster::{Cluster, Spec, alive_count};
 use gridkv_tests::process::say;
-use gridkv_tests::program::{Ended, Program, command, run};
+use gridkv_tests::program::{Ended, Program};
 use gridkv_tests::{seed, until};
+
+use crate::util::run_admin;
 
 /// Number of keys written to the first node before it becomes a cluster.
 const OLD_KEY_COUNT: usize = 500;
@@ -36,7 +38,7 @@ impl Clients {
         };
         load.wait_for_streak("the load runs", 30);
         change(cluster);
-        load.wait_for_streak("it still does", 50);
+        load.wait_for_streak("the load continues", 50);
         self.accounts = load.stop().unwrap_or_else(|wrong| panic!("{what}: {wrong}"));
         let outage = self.accounts.iter().map(Account::longest_outage).max().unwrap_or_default();
         say(&format!("{what}: longest without a good answer up to here {outage:.2?}"));
@@ -65,12 +67,6 @@ fn wait_until_settled(cluster: &mut Cluster) {
         });
     }
     cluster.wait_until_healthy();
-}
-
-/// Runs an admin command against a node.
-fn order(cluster: &mut Cluster, at: usize, words: &[&str]) -> Ended {
-    let admin = cluster.members[at].program().admin.to_string();
-    run(command(&[words, &["--admin", &admin]].concat()))
 }
 
 fn done(ended: &Ended) {
@@ -125,7 +121,7 @@ fn standalone_node_grows_into_a_changing_cluster() {
         wait_until_settled(cluster);
     });
     clients.go_on(&mut cluster, "the first leaves", |cluster| {
-        done(&order(cluster, 0, &["leave"]));
+        done(&run_admin(cluster, 0, &["leave"]));
         let (status, said) = cluster.members[0].wait_for_end();
         assert!(status.success(), "{said}");
         cluster.members.remove(0);
@@ -138,7 +134,7 @@ fn standalone_node_grows_into_a_changing_cluster() {
         cluster.members[1].kill();
         cluster.wait_for_state(0, 1, "dead");
         let name = cluster.members[1].name.clone();
-        done(&order(cluster, 0, &["remove", &name]));
+        done(&run_admin(cluster, 0, &["remove", &name]));
         cluster.members.remove(1);
         wait_until_settled(cluster);
     });
@@ -157,11 +153,14 @@ fn impossible_change_is_refused_in_one_line() {
     let mut cluster = Cluster::start(3, &Spec::memory());
     assert_eq!(cluster.members[0].connect().ask("SET key value"), ok());
     let epoch = cluster.members[0].status()["epoch"].clone();
-    refused(&order(&mut cluster, 0, &["remove", "n2"]), "n2 is alive: run `gridkv leave` on it");
-    refused(&order(&mut cluster, 0, &["remove", "n9"]), "no member is named \"n9\"");
-    refused(&order(&mut cluster, 0, &["leave"]), "add a member first, lower `gridkv replicas`");
-    refused(&order(&mut cluster, 0, &["replicas", "17"]), "must be between 1 and 16");
-    refused(&order(&mut cluster, 0, &["replicas", "many"]), "expected count=N");
+    refused(
+        &run_admin(&mut cluster, 0, &["remove", "n2"]),
+        "n2 is alive: run `gridkv leave` on it",
+    );
+    refused(&run_admin(&mut cluster, 0, &["remove", "n9"]), "no member is named \"n9\"");
+    refused(&run_admin(&mut cluster, 0, &["leave"]), "add a member first, lower `gridkv replicas`");
+    refused(&run_admin(&mut cluster, 0, &["replicas", "17"]), "must be between 1 and 16");
+    refused(&run_admin(&mut cluster, 0, &["replicas", "many"]), "expected count=N");
     assert_eq!(cluster.members[0].status()["epoch"], epoch, "nothing has changed");
 
     // Join with a name that is already in use.
@@ -170,7 +169,7 @@ fn impossible_change_is_refused_in_one_line() {
     arguments.filter(|it| *it == "n4").for_each(|name| *name = "n2".to_owned());
     cluster.members[joiner].start();
     cluster.members[joiner].wait_for_log(&["not admitted to the cluster", "has this name"]);
-    assert_eq!(cluster.members[0].status()["epoch"], epoch, "nor has it now");
+    assert_eq!(cluster.members[0].status()["epoch"], epoch, "nothing has changed");
 }
 
 /// Two members are down, and acknowledged writes may exist only on them.
@@ -186,12 +185,12 @@ fn last_replica_is_not_removed_by_mistake() {
     for at in [1, 2] {
         cluster.wait_for_state(0, at, "dead");
     }
-    done(&order(&mut cluster, 0, &["remove", "n2"]));
+    done(&run_admin(&mut cluster, 0, &["remove", "n2"]));
     let why = "slots would lose a majority of their replicas";
-    refused(&order(&mut cluster, 0, &["remove", "n3"]), why);
+    refused(&run_admin(&mut cluster, 0, &["remove", "n3"]), why);
     // If a node has not learned of the first removal yet, consensus rejects the request instead,
     // with a different message.
-    refused(&order(&mut cluster, 3, &["remove", "n3", "--force"]), "a majority of the");
+    refused(&run_admin(&mut cluster, 3, &["remove", "n3", "--force"]), "a majority of the");
     join(&mut cluster, &["--replace", "n3"]);
     cluster.members[5]
         .wait_for_log(&["not admitted to the cluster", "a majority of the replicas of some keys"]);
@@ -214,8 +213,8 @@ fn accepted_loss_removes_a_sole_replica() {
     let mut cluster = Cluster::start(3, &Spec::memory().with("--replicas 1"));
     cluster.members[2].kill();
     cluster.wait_for_state(0, 2, "dead");
-    refused(&order(&mut cluster, 0, &["remove", "n3"]), "--accept-loss");
-    done(&order(&mut cluster, 0, &["remove", "n3", "--accept-loss"]));
+    refused(&run_admin(&mut cluster, 0, &["remove", "n3"]), "--accept-loss");
+    done(&run_admin(&mut cluster, 0, &["remove", "n3", "--accept-loss"]));
     cluster.members.remove(2);
     wait_until_settled(&mut cluster);
 }
@@ -226,7 +225,7 @@ fn replication_factor_changes_while_clients_write() {
     let mut clients = Clients { accounts: Vec::new(), seed: seed(0xd2) };
     let mut cluster = Cluster::start(4, &Spec::memory().with("--replicas 2"));
     clients.go_on(&mut cluster, "four replicas", |cluster| {
-        done(&order(cluster, 0, &["replicas", "4"]));
+        done(&run_admin(cluster, 0, &["replicas", "4"]));
         wait_until_settled(cluster);
     });
     let held = |cluster: &mut Cluster| -> Vec<u64> {
@@ -238,15 +237,15 @@ fn replication_factor_changes_while_clients_write() {
     });
     let all: u64 = held(&mut cluster).iter().sum();
     clients.go_on(&mut cluster, "one copy", |cluster| {
-        done(&order(cluster, 0, &["replicas", "1"]));
+        done(&run_admin(cluster, 0, &["replicas", "1"]));
         wait_until_settled(cluster);
     });
-    until("the others are forgotten", || held(&mut cluster).iter().sum::<u64>() < all / 2);
-    clients.go_on(&mut cluster, "a change of mind", |cluster| {
-        done(&order(cluster, 1, &["leave", "--force", "--no-wait"]));
+    until("surplus replicas are dropped", || held(&mut cluster).iter().sum::<u64>() < all / 2);
+    clients.go_on(&mut cluster, "a cancelled departure", |cluster| {
+        done(&run_admin(cluster, 1, &["leave", "--force", "--no-wait"]));
         let name = cluster.members[1].name.clone();
         // The node may already have left. No data is lost either way.
-        let ended = order(cluster, 0, &["cancel", &name]);
+        let ended = run_admin(cluster, 0, &["cancel", &name]);
         if !ended.status.success() {
             cluster.members[1].wait_for_end();
             cluster.members.remove(1);
@@ -265,7 +264,7 @@ fn tombstones_are_collected_once_all_know_them() {
     // Once this tombstone is collected, collection rounds have started and one more is enough.
     assert_eq!(client.ask("SET first value"), ok());
     assert_eq!(client.ask("DEL first"), Value::Integer(1));
-    until("the first is forgotten", || kept(&mut cluster, 0) == 0);
+    until("the first tombstone is collected", || kept(&mut cluster, 0) == 0);
     for key in 0..300 {
         client.send(&["SET", &format!("key:{key}"), "value"]);
         client.send(&["SET", &format!("session:{key}"), "value", "PX", "300"]);
@@ -275,8 +274,8 @@ fn tombstones_are_collected_once_all_know_them() {
     cluster.wait_for_state(0, 2, "dead");
     let deleted = client.ask_all((0..300).map(|key| format!("DEL key:{key}")));
     assert_eq!(deleted, vec![Value::Integer(1); 300]);
-    until("what has ended is collected", || kept(&mut cluster, 0) == 600);
-    let status = order(&mut cluster, 0, &["status"]);
+    until("expired keys become tombstones", || kept(&mut cluster, 0) == 600);
+    let status = run_admin(&mut cluster, 0, &["status"]);
     assert!(status.out.contains("gridkv remove n3"), "{}", status.out);
     let round = cluster.members[0].metric("gridkv_cluster_compared_total");
     until("a few more anti-entropy passes have run", || {

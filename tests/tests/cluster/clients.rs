@@ -37,7 +37,7 @@ fn has_worked(language: &str, command: &mut Command) -> bool {
 }
 
 fn run(command: &mut Command, node: Node) {
-    let output = command.arg(node.address.port().to_string()).output().expect("it can be started");
+    let output = command.arg(node.address.port().to_string()).output().expect("the program starts");
     let (said, errors) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success() && said.ends_with("well\n"), "{said}\n{errors}");
@@ -51,19 +51,19 @@ fn run_on_cluster(command: &mut Command) {
     let address = cluster.members[0].program().address;
     command.arg(address.ip().to_string()).arg(address.port().to_string());
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut program = piped.spawn().expect("it can be started");
+    let mut program = piped.spawn().expect("the program starts");
     let mut output = BufReader::new(program.stdout.take().expect("it is piped"));
     let (mut ready, mut rest) = (String::new(), String::new());
-    output.read_line(&mut ready).expect("it writes text");
+    output.read_line(&mut ready).expect("the output is UTF-8");
     if ready == "ready\n" {
         cluster.members[2].kill();
         cluster.wait_for_state(0, 2, "dead");
         let mut input = program.stdin.take().expect("it is piped");
         // The program may have exited already, in which case its output contains the reason.
         let _ = input.write_all(b"end\n");
-        output.read_to_string(&mut rest).expect("it writes text");
+        output.read_to_string(&mut rest).expect("the output is UTF-8");
     }
-    let errors = program.wait_with_output().expect("it ends").stderr;
+    let errors = program.wait_with_output().expect("the program exits").stderr;
     let errors = String::from_utf8_lossy(&errors);
     assert!(ready == "ready\n" && rest.ends_with("well\n"), "{ready}{rest}\n{errors}");
 }

@@ -38,22 +38,17 @@ fn linearizable(engine: &Engine) -> Handle {
 fn use_both(one: &Handle, other: &Handle, key: &str) {
     let (first, second) = (one.blocking(), other.blocking());
     let hashes = [one, other].map(|it| it.hash(format!("{key}:hash")));
-    assert_eq!(
-        (first.wait(hashes[0].set("a", "1")), second.wait(hashes[1].increment("a", 2))),
-        (Ok(true), Ok(3))
-    );
-    assert_eq!(
-        (first.wait(hashes[0].delete("a")), second.wait(hashes[1].get("a"))),
-        (Ok(true), Ok(None))
-    );
+    assert_eq!(first.wait(hashes[0].set("a", "1")), Ok(true));
+    assert_eq!(second.wait(hashes[1].increment("a", 2)), Ok(3));
+    assert_eq!(first.wait(hashes[0].delete("a")), Ok(true));
+    assert_eq!(second.wait(hashes[1].get("a")), Ok(None));
     let absent = SetOptions::default().with_condition(Condition::Absent);
     assert!(matches!(first.set_with(key, "7", absent.clone()), Ok(SetOutcome::Written(_))));
     assert_eq!(second.set_with(key, "8", absent.clone()), Ok(SetOutcome::ConditionFailed));
     assert_eq!((first.increment(key, -9), second.increment(key, 3)), (Ok(-2), Ok(1)));
     assert_eq!((first.append(key, "x"), second.append(key, "yz")), (Ok(2), Ok(4)));
-    assert_eq!((first.increment(key, 1), second.increment(key, 1)), {
-        (Err(Error::NotAnInteger), Err(Error::NotAnInteger))
-    });
+    assert_eq!(first.increment(key, 1), Err(Error::NotAnInteger));
+    assert_eq!(second.increment(key, 1), Err(Error::NotAnInteger));
     let hour = Expiry::After(Duration::from_secs(3_600));
     assert_eq!((first.expire(key, hour), second.expire(key, hour)), (Ok(true), Ok(true)));
     assert!(matches!(second.time_to_live(key), Ok(Some(Some(_)))));
@@ -67,17 +62,12 @@ fn use_both(one: &Handle, other: &Handle, key: &str) {
     let version = first.get_versioned(key).expect("it is open").expect("it is there").version;
     assert_eq!(written, Ok(SetOutcome::Written(version)));
     assert_eq!((second.take(key), first.take(key)), (Ok(Some(b"a".to_vec())), Ok(None)));
-    assert_eq!((first.set(key, "b"), second.delete(key), first.delete(key)), {
-        (Ok(()), Ok(true), Ok(false))
-    });
+    assert_eq!(first.set(key, "b"), Ok(()));
+    assert_eq!((second.delete(key), first.delete(key)), (Ok(true), Ok(false)));
     let batch = other.batch().increment(key, 5).set_with(key, "c", absent).delete(key);
-    assert_eq!(batch.run_blocking(), {
-        [
-            Ok(BatchResult::Sum(5)),
-            Ok(BatchResult::Set(SetOutcome::ConditionFailed)),
-            Ok(BatchResult::Deleted(true)),
-        ]
-    });
+    let failed = BatchResult::Set(SetOutcome::ConditionFailed);
+    let expected = [Ok(BatchResult::Sum(5)), Ok(failed), Ok(BatchResult::Deleted(true))];
+    assert_eq!(batch.run_blocking(), expected);
 }
 
 /// A range scan is sorted if all nodes maintain key order. If one does not, it still returns the
@@ -231,7 +221,7 @@ fn level_one_reads_in_the_callers_thread() {
         (0..200).all(|_| reader.get("key").is_ok())
             && reader.stats().unwrap().shared_read_count > before
     };
-    until("the copy counts", || shares(&reader) && writer.set("key", "").is_ok());
+    until("the replica serves reads", || shares(&reader) && writer.set("key", "").is_ok());
     for number in 0..50 {
         writer.set("key", [number]).unwrap();
         assert_eq!(reader.get("key"), Ok(Some(vec![number])));

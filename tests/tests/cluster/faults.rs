@@ -2,19 +2,18 @@
 
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::load::{Account, Load, Options};
-use gridkv_tests::cluster::{Cluster, Endpoint, Spec};
+use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::process::say;
 use gridkv_tests::seed;
 
-/// Returns the options for four clients, two on each of the given nodes. After an error, a client
-/// fails over to the other node.
-fn options(cluster: &Cluster, nodes: [usize; 2], seed: u64) -> Options {
+/// Starts four clients, two on each of the given nodes. After an error, a client fails over to the
+/// other node.
+fn start_load(cluster: &Cluster, [a, b]: [usize; 2], seed: u64) -> Load {
     say(&format!("SEED={seed:#x}"));
     let all = cluster.endpoints();
-    let one = |first: usize, second: usize| -> Vec<Endpoint> {
-        vec![all[nodes[first]].clone(), all[nodes[second]].clone()]
-    };
-    Options { endpoints: vec![one(0, 1), one(1, 0), one(0, 1), one(1, 0)], key_count: 60, seed }
+    let orders = [[a, b], [b, a], [a, b], [b, a]];
+    let endpoints = orders.map(|order| order.map(|node| all[node].clone()).to_vec()).to_vec();
+    Load::start(&Options { endpoints, key_count: 60, seed })
 }
 
 /// Checks that every node has all acknowledged writes.
@@ -26,6 +25,16 @@ fn verify(cluster: &mut Cluster, accounts: &mut [Account], level: &str, nodes: &
             verified.unwrap_or_else(|wrong| panic!("n{} at {level}: {wrong}", node + 1));
         }
     }
+}
+
+/// Stops the load and checks that the third node has caught up and that no write is lost.
+fn verify_catch_up(cluster: &mut Cluster, load: Load) {
+    let mut accounts = load.stop().expect("no write is lost");
+    print_summary(&accounts);
+    cluster.wait_until_caught_up();
+    verify(cluster, &mut accounts, "one", &[2]);
+    verify(cluster, &mut accounts, "quorum", &[0, 1, 2]);
+    verify(cluster, &mut accounts, "linearizable", &[2, 0]);
 }
 
 fn print_summary(accounts: &[Account]) {
@@ -42,29 +51,22 @@ fn print_summary(accounts: &[Account]) {
 #[test]
 fn killed_node_comes_back_and_catches_up() {
     let mut cluster = Cluster::start(3, &Spec::file());
-    let options = options(&cluster, [0, 1], seed(0xc1));
-    let load = Load::start(&options);
+    let load = start_load(&cluster, [0, 1], seed(0xc1));
     load.wait_for_streak("the load runs", 30);
     cluster.members[2].kill();
     load.wait_for_streak("the two others serve", 50);
     cluster.wait_for_state(0, 2, "dead");
-    load.wait_for_streak("they still do", 30);
+    load.wait_for_streak("the load continues", 30);
     cluster.members[2].start();
     cluster.wait_until_healthy();
     load.wait_for_streak("all serve", 30);
-    let mut accounts = load.stop().unwrap();
-    print_summary(&accounts);
-    cluster.wait_until_caught_up();
-    verify(&mut cluster, &mut accounts, "one", &[2]);
-    verify(&mut cluster, &mut accounts, "quorum", &[0, 1, 2]);
-    verify(&mut cluster, &mut accounts, "linearizable", &[2, 0]);
+    verify_catch_up(&mut cluster, load);
 }
 
 #[test]
 fn paused_node_comes_back_and_has_lost_nothing() {
     let mut cluster = Cluster::start(3, &Spec::memory());
-    let options = options(&cluster, [0, 1], seed(0xc2));
-    let load = Load::start(&options);
+    let load = start_load(&cluster, [0, 1], seed(0xc2));
     load.wait_for_streak("the load runs", 30);
     cluster.members[2].pause();
     cluster.wait_for_state(0, 2, "dead");
@@ -73,20 +75,13 @@ fn paused_node_comes_back_and_has_lost_nothing() {
     cluster.members[2].resume();
     cluster.wait_until_healthy();
     load.wait_for_streak("all serve", 30);
-    let mut accounts = load.stop().unwrap();
-    print_summary(&accounts);
-    cluster.wait_until_caught_up();
-    verify(&mut cluster, &mut accounts, "one", &[2]);
-    verify(&mut cluster, &mut accounts, "quorum", &[0, 1, 2]);
-    verify(&mut cluster, &mut accounts, "linearizable", &[2, 0]);
+    verify_catch_up(&mut cluster, load);
 }
 
-/// A node that shuts down gracefully announces its departure.
 #[test]
 fn orderly_shutdown_announces_the_departure() {
     let mut cluster = Cluster::start(3, &Spec::file());
-    let options = options(&cluster, [0, 1], seed(0xc3));
-    let load = Load::start(&options);
+    let load = start_load(&cluster, [0, 1], seed(0xc3));
     load.wait_for_streak("the load runs", 30);
     assert!(cluster.members[2].terminate().success());
     cluster.wait_for_state(0, 2, "left");
@@ -94,20 +89,14 @@ fn orderly_shutdown_announces_the_departure() {
     load.wait_for_streak("the two others serve", 50);
     cluster.members[2].start();
     cluster.wait_until_healthy();
-    let mut accounts = load.stop().unwrap();
-    print_summary(&accounts);
-    cluster.wait_until_caught_up();
-    verify(&mut cluster, &mut accounts, "one", &[2]);
-    verify(&mut cluster, &mut accounts, "quorum", &[0, 1, 2]);
-    verify(&mut cluster, &mut accounts, "linearizable", &[2, 0]);
+    verify_catch_up(&mut cluster, load);
     assert_eq!(cluster.members[0].count_in_log(&["is unreachable: dead"]), 0);
 }
 
 #[test]
 fn acknowledged_writes_outlive_all_three_nodes() {
     let mut cluster = Cluster::start(3, &Spec::file());
-    let options = options(&cluster, [0, 2], seed(0xc4));
-    let load = Load::start(&options);
+    let load = start_load(&cluster, [0, 2], seed(0xc4));
     load.wait_for_streak("the load runs", 100);
     for member in &mut cluster.members {
         member.program().signal(rustix::process::Signal::KILL);
@@ -149,8 +138,7 @@ fn minority_refuses_until_a_peer_returns() {
 #[test]
 fn erased_memory_node_is_filled_again() {
     let mut cluster = Cluster::start(3, &Spec::memory());
-    let options = options(&cluster, [0, 1], seed(0xc5));
-    let load = Load::start(&options);
+    let load = start_load(&cluster, [0, 1], seed(0xc5));
     load.wait_for_streak("the load runs", 50);
     cluster.members[2].kill();
     load.wait_for_streak("the two others serve", 30);

@@ -13,6 +13,8 @@ use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::process::say;
 use gridkv_tests::program::{command, run};
 
+use crate::util::{set_keys, unset};
+
 /// Returns the arguments without the given options and their values.
 fn without(arguments: &[String], options: &[&str]) -> Vec<String> {
     let pairs = arguments.chunks(2).filter(|pair| !options.contains(&pair[0].as_str()));
@@ -37,14 +39,11 @@ fn node_with_own_keys_is_not_admitted() {
     cluster.members[joiner].start();
     let why = "the joining node holds keys of its own";
     cluster.members[joiner].wait_for_log(&["this node was not admitted to the cluster", why]);
-    cluster.members[joiner].wait_for_status("why it is not let in", |status| {
+    cluster.members[joiner].wait_for_status("the refusal", |status| {
         status["refused"].as_str().is_some_and(|text| text.contains(why))
     });
     // The node keeps asking to join, which does not disturb the cluster.
-    let mut client = cluster.members[1].connect();
-    for number in 0..300 {
-        assert_eq!(client.ask(&format!("SET key:{number} value")), ok());
-    }
+    set_keys(&mut cluster.members[1].connect(), 300, "value");
     let error = cluster.members[joiner].connect().ask_error("GET own");
     assert!(error.starts_with("LOADING "), "{error}");
     for (member, line) in [(joiner, "\nloading:1"), (1, "\nloading:0")] {
@@ -66,8 +65,7 @@ fn node_with_own_keys_is_not_admitted() {
 /// address, reveal that a cluster exists.
 fn loses_its_directory(spec: &Spec, is_declared_dead: bool) {
     let mut cluster = Cluster::planned(3, spec);
-    let first = &mut cluster.members[0];
-    first.arguments = without(&first.arguments, &["--bootstrap"]);
+    unset(&mut cluster.members[0], "--bootstrap");
     cluster.start_all();
     assert_eq!(cluster.members[1].connect_at("all").ask("SET key value"), ok());
     cluster.members[0].kill();
@@ -75,11 +73,11 @@ fn loses_its_directory(spec: &Spec, is_declared_dead: bool) {
         cluster.wait_for_state(1, 0, "dead");
         cluster.wait_for_state(2, 0, "dead");
     }
-    std::fs::remove_dir_all(&cluster.members[0].data).expect("it was there");
+    std::fs::remove_dir_all(&cluster.members[0].data).expect("the directory exists");
     cluster.members[0].start();
     cluster.members[0]
         .wait_for_log(&["not admitted to the cluster", "it will not create a second one"]);
-    cluster.members[0].wait_for_status("why it is in no cluster", |status| {
+    cluster.members[0].wait_for_status("the refusal", |status| {
         let why = status["refused"].as_str().unwrap_or_default();
         why.contains("another member already has this address")
     });
@@ -100,7 +98,6 @@ fn loses_its_directory(spec: &Spec, is_declared_dead: bool) {
     }
 }
 
-/// A first node that has lost its directory acknowledges nothing.
 #[test]
 fn erased_first_node_acknowledges_nothing() {
     loses_its_directory(&Spec::file(), false);
@@ -172,7 +169,7 @@ fn three_commands_of_the_readme_form_a_cluster() {
 fn member_handshake_prevents_a_second_cluster() {
     let mut cluster = Cluster::planned(1, &Spec::memory());
     let node = &mut cluster.members[0];
-    node.arguments = without(&node.arguments, &["--bootstrap"]);
+    unset(node, "--bootstrap");
     node.start();
     let local = Local {
         identity: Identity::from_secret([7; 32]),

@@ -2,9 +2,11 @@
 
 use gridkv_tests::client::{Client, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::program::{Ended, command, run};
+use gridkv_tests::program::Ended;
 use gridkv_tests::until;
 use serde_json::Value;
+
+use crate::util::run_admin;
 
 /// Writes new keys until one is rejected with `OOM`. Returns that key.
 fn fill(client: &mut Client) -> String {
@@ -15,7 +17,7 @@ fn fill(client: &mut Client) -> String {
 }
 
 fn repair(cluster: &mut Cluster, at: usize) -> Ended {
-    run(command(&["repair", "--admin", &cluster.members[at].program().admin.to_string()]))
+    run_admin(cluster, at, &["repair"])
 }
 
 #[test]

@@ -22,10 +22,8 @@ fn fields_set_through_all_nodes_are_kept() {
         assert_eq!([client.say("COPY moved h"), client.say("COPY moved h")], ["1", "0"]);
         assert_eq!(client.ask("SET s v"), ok());
         assert_eq!(client.say("SCAN 0 MATCH [hs] TYPE hash COUNT 1000000"), "0 h");
-        assert!(
-            client.ask_error("GET h").starts_with("WRONGTYPE")
-                && client.ask_error("HSET s a 1").starts_with("WRONGTYPE")
-        );
+        assert!(client.ask_error("GET h").starts_with("WRONGTYPE"));
+        assert!(client.ask_error("HSET s a 1").starts_with("WRONGTYPE"));
         (0..3).for_each(|node| cluster.members[node].kill());
         cluster.start_all();
         cluster.wait_until_ready();
@@ -39,13 +37,8 @@ fn large_hash_change_is_replicated_as_delta() {
         let mut cluster = Cluster::start(3, &Spec::memory());
         let mut client = cluster.members[0].connect();
         assert_eq!(client.call(&["HSET", "h", "long", &"v".repeat(500_000)]), client.ask("HLEN h"));
-        let mut sent = || {
-            cluster
-                .members
-                .iter_mut()
-                .map(|it| it.metric("gridkv_cluster_link_bytes_out_total"))
-                .sum::<u64>()
-        };
+        let metric = "gridkv_cluster_link_bytes_out_total";
+        let mut sent = || cluster.members.iter_mut().map(|it| it.metric(metric)).sum::<u64>();
         let before = sent();
         (1..=100).for_each(|number| assert_eq!(client.say("HINCRBY h n 1"), number.to_string()));
         let bytes = sent() - before;

@@ -36,3 +36,4 @@ mod transactions;
 mod transports;
 mod upgrades;
 mod uploads;
+mod util;

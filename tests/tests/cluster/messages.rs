@@ -4,52 +4,42 @@ use gridkv_tests::client::{Client, ok};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::{despite_stalls, until};
 
+const BYTES_IN: &str = "gridkv_cluster_link_bytes_in_total";
+
 #[test]
 fn messages_travel_only_to_nodes_with_subscribers() {
     despite_stalls(|| {
         let mut cluster = Cluster::start(3, &Spec::memory());
-        let (mut publisher, mut subscriber) =
-            (cluster.members[0].connect(), cluster.members[1].connect());
+        let mut publisher = cluster.members[0].connect();
+        let mut subscriber = cluster.members[1].connect();
         // A confirmed subscription misses no messages.
         for number in 0..30 {
             subscriber.ask(&format!("SUBSCRIBE c{number}"));
-            assert_eq!(
-                publisher.say(&format!("PUBLISH c{number} m")),
-                "0",
-                "it counts those of its own node"
-            );
+            // The reply counts only the subscribers on the publisher's node.
+            assert_eq!(publisher.say(&format!("PUBLISH c{number} m")), "0");
             assert_eq!(subscriber.heard(), format!("message c{number} m"));
         }
-        let (before, payload) =
-            (cluster.members[2].metric("gridkv_cluster_link_bytes_in_total"), "m".repeat(100_000));
+        let before = cluster.members[2].metric(BYTES_IN);
+        let payload = "m".repeat(100_000);
         (0..50)
             .for_each(|number| publisher.send(&["PUBLISH", "c0", &format!("{number}{payload}")]));
         for number in 0..50 {
-            assert!(
-                subscriber.heard() == format!("message c0 {number}{payload}")
-                    && publisher.heard() == "0"
-            );
+            assert!(subscriber.heard() == format!("message c0 {number}{payload}"));
+            assert_eq!(publisher.heard(), "0");
         }
-        assert!(
-            cluster.members[2].metric("gridkv_cluster_link_bytes_in_total") - before < 1_000_000
-        );
+        assert!(cluster.members[2].metric(BYTES_IN) - before < 1_000_000);
         // Publish from a single-key transaction, which may execute on any node, and from a
         // multi-key transaction.
         for key in ["a", "b", "c", "d"] {
             publisher.exec(&[&["INCR", key], &["PUBLISH", "c1", key]]).unwrap();
-            publisher.call(&[
-                "EVAL",
-                "redis.call('PUBLISH', 'c1', redis.call('INCR', KEYS[1]))",
-                "1",
-                key,
-            ]);
+            let script = "redis.call('PUBLISH', 'c1', redis.call('INCR', KEYS[1]))";
+            publisher.call(&["EVAL", script, "1", key]);
             publisher
                 .exec(&[&["GET", key], &["GET", "other"], &["PUBLISH", "c1", "steps"]])
                 .unwrap();
-            assert_eq!(
-                [(); 3].map(|()| subscriber.heard()),
-                [key, "2", "steps"].map(|it| format!("message c1 {it}"))
-            );
+            for expected in [key, "2", "steps"] {
+                assert_eq!(subscriber.heard(), format!("message c1 {expected}"));
+            }
         }
     });
 }
@@ -97,7 +87,7 @@ fn cached(cache: &mut Client, key: &str) -> String {
     cache.send(&["GET", key]);
     std::iter::repeat_with(|| cache.heard())
         .find(|it| !it.starts_with("invalidate"))
-        .expect("it has no end")
+        .expect("the iterator is infinite")
 }
 
 #[test]
@@ -115,7 +105,7 @@ fn tracking_invalidates_on_remote_writes_and_failures() {
         assert!(heard == format!("invalidate {key}") || heard == "invalidate -", "{heard}");
         named_count += usize::from(heard.ends_with(&key));
     }
-    assert!(named_count > 20, "all was withdrawn too often");
+    assert!(named_count > 20, "too many full invalidations");
     cached(&mut cache, "k0");
     cluster.members[2].pause();
     assert_eq!(cache.heard(), "invalidate -", "what a silent node has changed is unknown");

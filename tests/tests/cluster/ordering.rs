@@ -2,7 +2,8 @@
 
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::program::{command, run};
+
+use crate::util::run_admin;
 
 #[test]
 fn later_write_through_another_node_wins() {
@@ -45,10 +46,7 @@ fn deletion_wins_over_a_write_on_one_replica() {
 
     cluster.members[0].start();
     cluster.wait_until_ready();
-    let admin = cluster.members[1].program().admin.to_string();
-    gridkv_tests::until("all replicas are equal", || {
-        run(command(&["repair", "--admin", &admin])).status.success()
-    });
+    gridkv_tests::until("repair", || run_admin(&mut cluster, 1, &["repair"]).status.success());
     let mut client = cluster.members[0].connect_at("all");
     assert_eq!(client.say("EXISTS a b c d e"), client.say("EXISTS absent"));
     assert_eq!(client.ask("GET kept"), bulk("token"));

@@ -24,7 +24,7 @@ const PASSWORD: &str = "secret";
 const FLOOD_CONNECTION_COUNT: usize = 2_000;
 
 fn wall() -> WallTime {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("it is later");
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("after 1970");
     WallTime::EPOCH + since
 }
 
@@ -56,10 +56,8 @@ fn unauthenticated_flood_does_not_disturb_the_cluster() {
         member.arguments.extend(more.map(str::to_owned));
     }
     cluster.start_all();
-    for member in &mut cluster.members {
-        // A node that has just started briefly tells clients to retry.
-        gridkv_tests::until("it is ready", || member.program().page("/readyz").0 == 200);
-    }
+    // A node that has just started briefly tells clients to retry.
+    cluster.wait_until_ready();
     let preamble = Preamble::new(CONTROL, false).encode();
     let mut crowds = Vec::new();
     for member in &mut cluster.members[..2] {
@@ -131,7 +129,7 @@ fn impersonation_does_not_stop_another_member() {
         }
         swim = Swim::new(swim::Config::lan(), own, 1, now);
     }
-    gridkv_tests::until("the lies have arrived", || {
+    gridkv_tests::until("the forged datagrams are refused", || {
         cluster.members[0].metric(refused) >= before + 10
     });
     // No node sends a follow-up query, so the attacker has no chance to confirm the claim.

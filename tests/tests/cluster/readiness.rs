@@ -5,6 +5,8 @@ use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::program::{command, run};
 use gridkv_tests::until;
 
+use crate::util::set_keys;
+
 fn ready(cluster: &mut Cluster, member: usize) -> (u16, String) {
     cluster.members[member].program().page("/readyz")
 }
@@ -66,10 +68,7 @@ fn node_without_a_majority_is_not_ready() {
 #[test]
 fn nonmember_is_not_ready() {
     let mut cluster = Cluster::start(3, &Spec::memory());
-    let mut client = cluster.members[0].connect();
-    for number in 0..50 {
-        assert_eq!(client.ask(&format!("SET key:{number} value")), ok());
-    }
+    set_keys(&mut cluster.members[0].connect(), 50, "value");
     let nowhere = cluster.plan(Some(free_address()));
     cluster.members[nowhere].start();
     wait_until_unready(&mut cluster, nowhere, "not a member of the cluster yet: ");

@@ -11,6 +11,8 @@ use gridkv_tests::data::log_files;
 use gridkv_tests::program::{command, run};
 use gridkv_tests::until;
 
+use crate::util::set_keys;
+
 const KEY_COUNT: usize = 200;
 
 fn file(durability: &str) -> Spec {
@@ -19,10 +21,7 @@ fn file(durability: &str) -> Spec {
 }
 
 fn write_keys(cluster: &mut Cluster) {
-    let mut client = cluster.members[0].connect_at("all");
-    for number in 0..KEY_COUNT {
-        assert_eq!(client.ask(&format!("SET key:{number} value")), ok());
-    }
+    set_keys(&mut cluster.members[0].connect_at("all"), KEY_COUNT, "value");
 }
 
 fn is_ready(cluster: &mut Cluster, member: usize) -> bool {
@@ -49,7 +48,7 @@ fn rolling_restart(spec: &Spec, end: impl Fn(&mut Cluster, usize)) {
     for member in 0..3 {
         end(&mut cluster, member);
         cluster.members[member].start();
-        until("it has what it had", || is_ready(&mut cluster, member));
+        until("the node has recovered", || is_ready(&mut cluster, member));
         cluster.wait_until_healthy();
     }
     assert_all_there(&mut cluster);
@@ -94,9 +93,7 @@ fn erased_node_counts_only_after_catching_up() {
         }
     }
     cluster.members[1].start();
-    for member in 0..3 {
-        until("all are heard", || is_ready(&mut cluster, member));
-    }
+    cluster.wait_until_ready();
     cluster.wait_until_healthy();
     assert_all_there(&mut cluster);
 }
@@ -123,15 +120,13 @@ fn cluster_returns_after_killing_all_nodes() {
         write_keys(&mut cluster);
         cluster.members.iter_mut().for_each(|member| member.kill());
         cluster.members.iter_mut().for_each(|member| member.start());
-        for member in 0..3 {
-            until("it has come back", || is_ready(&mut cluster, member));
-        }
+        cluster.wait_until_ready();
         cluster.wait_until_healthy();
         let found = cluster.members[0].connect_at("all").ask("DBSIZE");
         for member in &mut cluster.members {
             for level in ["one", "quorum", "linearizable"] {
                 let mut client = member.connect_at(level);
-                assert_eq!(client.ask("DBSIZE"), found, "all tell the same");
+                assert_eq!(client.ask("DBSIZE"), found, "all nodes agree");
                 assert_eq!(client.ask("SET new value"), ok());
                 assert_eq!(client.ask("GET new"), bulk("value"));
                 assert_eq!(client.ask("DEL new"), Value::Integer(1));
@@ -159,7 +154,7 @@ fn killed_sole_replica_serves_after_restart() {
 
 fn copy(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
-    let status = Command::new("cp").arg("-a").args([from, to]).status().expect("there is cp");
+    let status = Command::new("cp").arg("-a").args([from, to]).status().expect("cp is installed");
     assert!(status.success());
 }
 
@@ -170,8 +165,8 @@ fn rolled_back_directory_is_noticed_before_counting() {
     let mut cluster = Cluster::start(3, &file("commit").with("--log info,gridkv=debug"));
     write_keys(&mut cluster);
     cluster.members[1].terminate();
-    let (data, older) =
-        (cluster.members[1].data.clone(), cluster.members[1].data.with_extension("old"));
+    let data = cluster.members[1].data.clone();
+    let older = data.with_extension("old");
     copy(&data, &older);
     cluster.members[1].start();
     cluster.wait_until_healthy();
@@ -179,9 +174,7 @@ fn rolled_back_directory_is_noticed_before_counting() {
     let mut client = cluster.members[0].connect_at("quorum");
     // Peers may be reported alive before the links to them have been reopened.
     until("two of three serve", || client.ask("SET key:0 newer") == ok());
-    for number in 0..KEY_COUNT {
-        assert_eq!(client.ask(&format!("SET key:{number} newer")), ok());
-    }
+    set_keys(&mut client, KEY_COUNT, "newer");
     // The first report only contains the version that the store was opened with.
     for _ in 0..2 {
         cluster.members[1].wait_for_log(&["sending the durable watermark to peers"]);
@@ -198,19 +191,13 @@ fn rolled_back_directory_is_noticed_before_counting() {
         }
     }
     cluster.members[1].wait_for_log(&["this node is missing acknowledged writes"]);
-    for member in 0..3 {
-        until("it has what it had", || is_ready(&mut cluster, member));
-    }
+    cluster.wait_until_ready();
     cluster.wait_until_healthy();
     assert_eq!(cluster.members[1].connect_at("one").ask("GET key:7"), bulk("newer"));
     cluster.members[1].terminate();
     cluster.members[1].start();
     cluster.wait_until_healthy();
-    assert_eq!(
-        cluster.members[1].count_in_log(&["is missing acknowledged writes"]),
-        0,
-        "it has found out once"
-    );
+    assert_eq!(cluster.members[1].count_in_log(&["is missing acknowledged writes"]), 0);
 }
 
 /// Flips a bit in the last record of a key, in every WAL file that contains one.
@@ -235,9 +222,7 @@ fn damaged_node_counts_only_after_repair() {
     write_keys(&mut cluster);
     cluster.members[2].terminate();
     let mut client = cluster.members[0].connect_at("quorum");
-    for number in 0..KEY_COUNT {
-        assert_eq!(client.ask(&format!("SET key:{number} newer")), ok());
-    }
+    set_keys(&mut client, KEY_COUNT, "newer");
     cluster.members[0].terminate();
     // Kill the node: after a clean shutdown it would leave an index and not read its files at the
     // next start.
@@ -250,7 +235,7 @@ fn damaged_node_counts_only_after_repair() {
     assert!(matches!(answer, Value::Error(_)), "{answer:?}");
     cluster.members[0].start();
     cluster.wait_until_healthy();
-    until("it has what it had", || is_ready(&mut cluster, 1));
+    until("the node has recovered", || is_ready(&mut cluster, 1));
     assert_eq!(cluster.members[1].connect_at("one").ask("GET key:7"), bulk("newer"));
 }
 

@@ -10,13 +10,10 @@ use gridkv_tests::client::{Client, ok, text};
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::until;
 
+use crate::util::{items, scan};
+
 /// The parsed reply to `CLUSTER SLOTS`: the host and port of each slot's nodes, master first.
 type Slots = BTreeMap<u16, Vec<(String, u16)>>;
-
-fn items(value: &Value) -> &[Value] {
-    let Value::Array(items) = value else { panic!("an array, not {value:?}") };
-    items
-}
 
 fn number<T: TryFrom<i64>>(value: &Value) -> T {
     let Value::Integer(number) = value else { panic!("a number, not {value:?}") };
@@ -185,7 +182,7 @@ fn replicas_lead_a_dead_nodes_slots() {
         assert!(nodes.iter().all(|(_, port)| *port != gone), "slot {slot} at {nodes:?}");
         let was = &before[slot];
         if was[0].1 != gone {
-            assert_eq!(nodes[0], was[0], "who answers leads what it led");
+            assert_eq!(nodes[0], was[0], "live masters keep their slots");
         }
     }
     let state = info(&mut client, "CLUSTER INFO");
@@ -244,19 +241,6 @@ fn clients_see_reached_and_announced_addresses() {
     let reported: BTreeSet<&str> = members.filter_map(|it| it["clients"].as_str()).collect();
     let at = |(host, port): (&str, u16)| format!("{host}:{port}");
     assert_eq!(reported, [&*at(first), &*at(announced), &*at(third)].into());
-}
-
-fn scan(client: &mut Client, options: &str) -> Vec<String> {
-    let (mut cursor, mut keys) = ("0".to_owned(), Vec::new());
-    loop {
-        let reply = client.ask(&format!("SCAN {cursor} {options}"));
-        let [next, found] = items(&reply) else { panic!("a cursor and keys, not {reply:?}") };
-        keys.extend(items(found).iter().map(text));
-        cursor = text(next);
-        if cursor == "0" {
-            return keys;
-        }
-    }
 }
 
 /// Checks that these connections, one per master, together return each of `count` keys exactly

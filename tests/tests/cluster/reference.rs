@@ -33,8 +33,7 @@ fn options(text: &mut String) {
         table(text, &format!("### {group}"), &["option", "value", "default", ""]);
         for option in OPTIONS.iter().filter(|option| option.group() == group) {
             let name = format!("`{}`", option.name);
-            let default = if option.default.is_empty() { "" } else { option.default };
-            row(text, &[&name, option.value, default, option.help]);
+            row(text, &[&name, option.value, option.default, option.help]);
         }
     }
 }

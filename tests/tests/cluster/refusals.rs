@@ -1,7 +1,9 @@
 //! Nodes that are misconfigured or contact the wrong cluster. Each case has one clear outcome.
 
-use std::net::TcpListener;
+use std::io::{Read, Write};
+use std::net::{TcpListener, TcpStream};
 
+use gridkv_cluster::wire::preamble::Preamble;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::cluster::{Cluster, Spec, free_address};
 use gridkv_tests::program::{command, run};
@@ -11,16 +13,8 @@ use gridkv_tests::until;
 fn node_without_cluster_address_cannot_join() {
     let data = tempfile::tempdir().unwrap();
     let data = data.path().to_str().unwrap();
-    let ended = run(command(&[
-        "--data",
-        data,
-        "--join",
-        "127.0.0.1:9",
-        "--listen",
-        "off",
-        "--admin",
-        "off",
-    ]));
+    let args = ["--data", data, "--join", "127.0.0.1:9", "--listen", "off", "--admin", "off"];
+    let ended = run(command(&args));
     assert!(!ended.status.success());
     assert!(ended.err.contains("join: needs `cluster`"), "{}", ended.err);
 }
@@ -29,7 +23,7 @@ fn node_without_cluster_address_cannot_join() {
 fn node_of_another_cluster_name_is_refused() {
     let mut cluster = Cluster::start(1, &Spec::memory());
     let other = cluster.plan(Some(cluster.members[0].address));
-    cluster.members[other].arguments.extend(["--cluster-name", "other"].map(str::to_owned));
+    cluster.members[other].set("--cluster-name", "other");
     cluster.members[other].start();
     cluster.members[other].wait_for_log(&["it belongs to a cluster with a different name"]);
     assert!(cluster.members[other].connect().ask_error("GET key").starts_with("LOADING "));
@@ -66,7 +60,6 @@ fn writes_are_rejected_until_enough_nodes_join() {
     assert_eq!(cluster.members[2].connect_at("all").ask("GET key"), bulk("value"));
 }
 
-/// An unreachable seed is retried until it replies.
 #[test]
 fn unreachable_seed_is_retried() {
     let mut cluster = Cluster::planned(2, &Spec::memory().with("--replicas 2"));
@@ -86,15 +79,12 @@ fn unreachable_seed_is_retried() {
 #[test]
 fn incompatible_protocol_version_is_reported() {
     let mut cluster = Cluster::start(1, &Spec::memory().with("--replicas 1"));
-    let preamble = gridkv_cluster::wire::preamble::Preamble::new(0, false);
-    let theirs =
-        gridkv_cluster::wire::preamble::Preamble { version: 77, version_min: 76, ..preamble };
-    let theirs = theirs.encode();
-    let mut stream = std::net::TcpStream::connect(cluster.members[0].address).unwrap();
-    std::io::Write::write_all(&mut stream, &theirs).unwrap();
+    let theirs = Preamble { version: 77, version_min: 76, ..Preamble::new(0, false) }.encode();
+    let mut stream = TcpStream::connect(cluster.members[0].address).unwrap();
+    stream.write_all(&theirs).unwrap();
     let mut answer = Vec::new();
-    std::io::Read::read_to_end(&mut stream, &mut answer).unwrap();
-    let answer = gridkv_cluster::wire::preamble::Preamble::decode(answer[..].try_into().unwrap());
+    stream.read_to_end(&mut answer).unwrap();
+    let answer = Preamble::decode(answer[..].try_into().unwrap());
     assert_eq!(answer.map(|it| it.version), Ok(gridkv_cluster::wire::VERSION));
     cluster.members[0].wait_for_log(&["rejected a peer connection", "version 77"]);
 
@@ -103,9 +93,8 @@ fn incompatible_protocol_version_is_reported() {
     let listener = TcpListener::bind(seed).unwrap();
     let newer = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
-        let mut first = [0; 16];
-        std::io::Read::read_exact(&mut stream, &mut first).unwrap();
-        std::io::Write::write_all(&mut stream, &theirs).unwrap();
+        stream.read_exact(&mut [0; 16]).unwrap();
+        stream.write_all(&theirs).unwrap();
     });
     let joiner = cluster.plan(Some(seed));
     cluster.members[joiner].start();

@@ -15,6 +15,8 @@ use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::despite_stalls;
 use gridkv_tests::program::{Program, command, run};
 
+use crate::util::utf8;
+
 const WRITES: [&str; 12] = [
     "SET flushed gone",
     "FLUSHALL",
@@ -52,20 +54,14 @@ fn samples() -> String {
         .expect("the samples are in the repository")
 }
 
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path that is a text")
-}
-
 fn tool(name: &str, arguments: &[&str]) {
-    assert!(
-        Command::new(name).args(arguments).status().expect("it is installed").success(),
-        "{arguments:?}"
-    );
+    let status = Command::new(name).args(arguments).status().expect("the tool is installed");
+    assert!(status.success(), "{name} {arguments:?}");
 }
 
 fn start(backend: &str, data: &Path) -> Program {
     let options = ["--segment", "1MiB", "--cores", "1", "--shards", "2"];
-    Program::start(&[&["--storage", backend, "--data", text(data)], &options[..]].concat())
+    Program::start(&[&["--storage", backend, "--data", utf8(data)], &options[..]].concat())
 }
 
 fn write(client: &mut Client) {
@@ -99,12 +95,12 @@ fn write_archive(archive: &Path) {
     write(&mut cluster.members[0].connect_at("all"));
     for member in &mut cluster.members {
         assert!(member.terminate().success());
-        tool("cp", &["-a", text(&member.data), text(place.path())]);
+        tool("cp", &["-a", utf8(&member.data), utf8(place.path())]);
     }
     std::fs::write(place.path().join("samples.txt"), samples()).expect("it can be written");
     std::fs::write(place.path().join("protocol"), VERSION.to_string()).expect("it can be written");
     let anonymous = ["--owner=0", "--group=0", "--numeric-owner", "--sort=name"];
-    let what = ["-czf", text(archive), "-C", text(place.path()), "."];
+    let what = ["-czf", utf8(archive), "-C", utf8(place.path()), "."];
     tool("tar", &[&anonymous[..], &what].concat());
 }
 
@@ -112,8 +108,8 @@ fn read_directories(place: &Path, release: &str) {
     let [file, lsm, snapshot, restored] =
         ["file", "lsm", "file/snapshots/kept", "restored"].map(|name| place.join(name));
     for words in [
-        &["check", "--data", text(&file)][..],
-        &["restore", "--from", text(&snapshot), "--data", text(&restored)],
+        &["check", "--data", utf8(&file)][..],
+        &["restore", "--from", utf8(&snapshot), "--data", utf8(&restored)],
     ] {
         let ended = run(command(words));
         assert!(ended.status.success(), "{release}: {ended:?}");
@@ -129,7 +125,7 @@ fn read_directories(place: &Path, release: &str) {
 fn read_cluster(place: &Path, release: &str) {
     let mut cluster = Cluster::planned(3, &Spec::file());
     for member in &cluster.members {
-        tool("cp", &["-a", text(&place.join(&member.name)), text(&member.data)]);
+        tool("cp", &["-a", utf8(&place.join(&member.name)), utf8(&member.data)]);
     }
     cluster.start_all();
     cluster.wait_until_ready();
@@ -147,8 +143,8 @@ fn data_of_all_releases_is_readable() {
     let present = samples();
     let present: BTreeSet<&str> = present.lines().map(bytes_of).collect();
     for archive in &archives {
-        let (place, release) = (tempfile::tempdir().unwrap(), text(archive));
-        tool("tar", &["--no-same-owner", "-xzf", release, "-C", text(place.path())]);
+        let (place, release) = (tempfile::tempdir().unwrap(), utf8(archive));
+        tool("tar", &["--no-same-owner", "-xzf", release, "-C", utf8(place.path())]);
         read_directories(place.path(), release);
         despite_stalls(|| read_cluster(place.path(), release));
         let file = |name| std::fs::read_to_string(place.path().join(name)).unwrap();

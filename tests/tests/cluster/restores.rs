@@ -9,6 +9,7 @@ use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::program::{Ended, Program, command, run};
 
 use crate::backup::{paths_of, snapshot};
+use crate::util::unset;
 
 fn shown(path: &Path) -> String {
     path.display().to_string()
@@ -25,15 +26,10 @@ pub(crate) fn new_members(count: usize) -> (Cluster, String) {
     for index in 0..count {
         cluster.plan(None);
         let member = &mut cluster.members[index];
-        // Remove `--bootstrap true`.
-        member.arguments.truncate(member.arguments.len() - 2);
+        unset(member, "--bootstrap");
         let key = keygen(&identity_of(member));
-        lines.push_str(&format!(
-            "{} {} {key} shards={}\n",
-            member.name,
-            member.address,
-            index % 2 + 1
-        ));
+        let shards = index % 2 + 1;
+        lines.push_str(&format!("{} {} {key} shards={shards}\n", member.name, member.address));
     }
     let file = cluster.members[0].data.with_file_name("members");
     std::fs::write(&file, lines).expect("the file is written");
@@ -124,16 +120,8 @@ fn planned_members_restore_their_own_slots() {
 fn member_without_the_plan_is_not_admitted() {
     let place = tempfile::tempdir().unwrap();
     let data = shown(&place.path().join("old"));
-    let old = Program::start(&[
-        "--cores",
-        "1",
-        "--storage",
-        "file",
-        "--segment",
-        "1MiB",
-        "--data",
-        &data,
-    ]);
+    let args = ["--cores", "1", "--storage", "file", "--segment", "1MiB", "--data", &data];
+    let old = Program::start(&args);
     let mut client = old.connect();
     client.fill(100);
     let path = text(&client.ask("GRIDKV SNAPSHOT all"));

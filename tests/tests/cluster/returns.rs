@@ -1,25 +1,21 @@
 //! Returning members fetch the writes that they missed, even if no other node remembers which ones
 //! those are.
 
-use gridkv_tests::client::{bulk, ok};
+use gridkv_tests::client::bulk;
 use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::until;
+
+use crate::util::set_keys;
 
 /// The coordinator loses its record of lagging peers when its process dies.
 #[test]
 fn missed_writes_are_fetched_after_coordinator_restart() {
     const KEY_COUNT: usize = 300;
     let mut cluster = Cluster::start(3, &Spec::file());
-    let mut client = cluster.members[0].connect_at("all");
-    for number in 0..KEY_COUNT {
-        assert_eq!(client.ask(&format!("SET key:{number} old")), ok());
-    }
+    set_keys(&mut cluster.members[0].connect_at("all"), KEY_COUNT, "old");
     cluster.members[2].kill();
     cluster.wait_for_state(0, 2, "dead");
-    let mut client = cluster.members[0].connect();
-    for number in 0..KEY_COUNT {
-        assert_eq!(client.ask(&format!("SET key:{number} new")), ok());
-    }
+    set_keys(&mut cluster.members[0].connect(), KEY_COUNT, "new");
     // After these restarts, no node remembers which writes were missed.
     for member in [0, 1] {
         cluster.members[member].kill();

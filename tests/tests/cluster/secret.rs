@@ -4,10 +4,12 @@ use std::path::Path;
 
 use gridkv_tests::client::{Client, bulk, ok};
 use gridkv_tests::cluster::load::{Load, Options};
-use gridkv_tests::cluster::{Cluster, Member, Spec};
+use gridkv_tests::cluster::{Cluster, Spec};
 use gridkv_tests::program::{command, run};
 use gridkv_tests::until;
 use rustix::process::Signal;
+
+use crate::util::{run_admin, unset};
 
 fn with_secret(secret: &str) -> Cluster {
     Cluster::start(3, &Spec::memory().with("--cluster-secret").with(secret))
@@ -17,8 +19,7 @@ fn with_secret(secret: &str) -> Cluster {
 fn is_refused(cluster: &mut Cluster, secret: &[&str], why: &str) {
     let index = cluster.plan(Some(cluster.members[0].address));
     let member = &mut cluster.members[index];
-    let at = member.arguments.iter().position(|it| it == "--cluster-secret").expect("it has one");
-    member.arguments.drain(at..at + 2);
+    unset(member, "--cluster-secret");
     member.arguments.extend(secret.iter().map(|it| (*it).to_owned()));
     member.start();
     member.wait_for_log(&[why]);
@@ -40,15 +41,10 @@ fn cluster_secret_alone_authenticates_nodes() {
     assert!(!String::from_utf8_lossy(&line).contains("correct-horse"), "others can read it");
     is_refused(&mut cluster, &["--cluster-secret", "correct-hors"], "certificate");
     is_refused(&mut cluster, &[], "compare cluster_secret");
-    let revoked = run(command(&["revoke", "n3", "--admin", &admin(&mut cluster.members[0])]));
+    let revoked = run_admin(&mut cluster, 0, &["revoke", "n3"]);
     assert!(revoked.status.success(), "{revoked:?}");
     cluster.members[2].wait_for_log(&["revoked"]);
     assert_eq!(cluster.members[0].connect().ask("GET key"), bulk("value"));
-}
-
-/// Returns the address of a member's admin port.
-fn admin(member: &mut Member) -> String {
-    member.program().admin.to_string()
 }
 
 #[test]
@@ -120,9 +116,7 @@ fn password_serves_as_the_cluster_secret() {
         })
     });
     let untrusted = cluster.plan(Some(cluster.members[0].address));
-    let arguments = &mut cluster.members[untrusted].arguments;
-    let at = arguments.iter().position(|it| it == "--password").expect("it has one");
-    arguments.drain(at..at + 2);
+    unset(&mut cluster.members[untrusted], "--password");
     cluster.members[untrusted].start();
     cluster.members[untrusted].wait_for_log(&["compare cluster_secret"]);
 }

@@ -13,6 +13,8 @@ use gridkv_tests::cluster::member::keygen;
 use gridkv_tests::cluster::{Cluster, Member, Spec};
 use gridkv_tests::program::{command, run};
 
+use crate::util::{run_admin, utf8};
+
 /// Runs `gridkv keygen` with these arguments and returns the text that follows `name` in its
 /// output.
 fn keygen_line(arguments: &[&str], name: &str) -> String {
@@ -24,24 +26,20 @@ fn keygen_line(arguments: &[&str], name: &str) -> String {
     line.unwrap_or_else(|| panic!("{name} in {}", ended.out)).trim().to_owned()
 }
 
-fn text(path: &Path) -> &str {
-    path.to_str().expect("a path that is a text")
-}
-
 /// Starts three nodes that trust each other's keys.
 pub(crate) fn with_trusted_keys(security: &str) -> Cluster {
     let spec = Spec::memory().with("--cluster-security").with(security);
     let mut cluster = Cluster::planned(3, &spec);
     let keys: Vec<String> = cluster.members.iter().map(|member| member.keygen()).collect();
     for member in &mut cluster.members {
-        member.arguments.extend(["--trusted-keys".to_owned(), keys.join(",")]);
+        member.set("--trusted-keys", &keys.join(","));
     }
     cluster.start_all();
     cluster
 }
 
 fn keys(cluster: &Cluster) -> Vec<String> {
-    let key = |member: &Member| keygen_line(&[text(&member.data), "--show"], "public key");
+    let key = |member: &Member| keygen_line(&[utf8(&member.data), "--show"], "public key");
     cluster.members.iter().map(key).collect()
 }
 
@@ -78,19 +76,14 @@ fn trusted_key_list_controls_admission() {
     let untrusted = cluster.plan(seed);
     let own = cluster.members[untrusted].keygen();
     let trusted = format!("{},{own}", keys.join(","));
-    cluster.members[untrusted].arguments.extend(["--trusted-keys".to_owned(), trusted]);
+    cluster.members[untrusted].set("--trusted-keys", &trusted);
     is_refused(&mut cluster, untrusted, &["does not trust this node's key"]);
 
     let unsigned = cluster.plan(seed);
-    for word in &mut cluster.members[unsigned].arguments {
-        if word == "sign" {
-            "off".clone_into(word);
-        }
-    }
+    cluster.members[unsigned].set("--cluster-security", "off");
     is_refused(&mut cluster, unsigned, &["only one of the two nodes signs"]);
 }
 
-/// Nodes encrypt their traffic to each other if configured to.
 #[test]
 fn nodes_encrypt_when_configured_to() {
     let mut cluster = with_trusted_keys("tls");
@@ -101,18 +94,14 @@ fn nodes_encrypt_when_configured_to() {
 
     let seed = Some(cluster.members[0].address);
     let unencrypted = cluster.plan(seed);
-    for word in &mut cluster.members[unencrypted].arguments {
-        if word == "tls" {
-            "sign".clone_into(word);
-        }
-    }
-    cluster.members[unencrypted].arguments.extend(["--trusted-keys".to_owned(), keys.join(",")]);
+    cluster.members[unencrypted].set("--cluster-security", "sign");
+    cluster.members[unencrypted].set("--trusted-keys", &keys.join(","));
     is_refused(&mut cluster, unencrypted, &["the peer encrypts cluster traffic"]);
 
     // The first bytes that a node sends to any listener are the preamble and a TLS record.
     let eavesdropper = TcpListener::bind("127.0.0.1:0").unwrap();
     let joiner = cluster.plan(Some(eavesdropper.local_addr().unwrap()));
-    cluster.members[joiner].arguments.extend(["--trusted-keys".to_owned(), keys.join(",")]);
+    cluster.members[joiner].set("--trusted-keys", &keys.join(","));
     cluster.members[joiner].launch();
     let (mut socket, _) = eavesdropper.accept().unwrap();
     let (mut first, mut record) = ([0; preamble::BYTES], [0; 3]);
@@ -152,9 +141,8 @@ fn revoked_key_is_banned_everywhere() {
 fn revocation_works_while_a_member_is_down() {
     let mut cluster = with_trusted_keys("sign");
     cluster.members[1].kill();
-    let admin = cluster.members[0].program().admin.to_string();
     let thief = cluster.members[2].name.clone();
-    let revoked = run(command(&["revoke", &thief, "--admin", &admin]));
+    let revoked = run_admin(&mut cluster, 0, &["revoke", &thief]);
     assert!(revoked.status.success(), "{revoked:?}");
     assert!(revoked.out.contains("is now banned on this node"), "{revoked:?}");
     cluster.members[2].wait_for_log(&["revoked"]);
@@ -171,15 +159,13 @@ fn revocation_works_while_a_member_is_down() {
     });
 }
 
-/// A joining node is admitted once the running nodes trust its key.
 #[test]
 fn node_joins_once_its_key_is_trusted() {
     let mut cluster = with_trusted_keys("tls");
     let joiner = cluster.plan(Some(cluster.members[0].address));
     let own = cluster.members[joiner].keygen();
     let trusted = [&keys(&cluster)[..3], &[own]].concat().join(",");
-    let trusting = ["--trusted-keys".to_owned(), trusted.clone()];
-    cluster.members[joiner].arguments.extend(trusting);
+    cluster.members[joiner].set("--trusted-keys", &trusted);
     cluster.members[joiner].start();
     cluster.members[joiner].wait_for_log(&["does not trust this node's key"]);
     for member in &mut cluster.members[..3] {
@@ -212,12 +198,12 @@ fn man_in_the_middle(dialled: TcpStream, wanted: SocketAddr) -> std::io::Result<
                 Err(error) if error.kind() == ErrorKind::WouldBlock => 0,
                 Err(error) => return Err(error),
             };
-            let mut said = Vec::new();
-            secure.open(&buffer[..len], &mut said).map_err(std::io::Error::other)?;
+            let mut plaintext = Vec::new();
+            secure.open(&buffer[..len], &mut plaintext).map_err(std::io::Error::other)?;
             let answer = secure.take_output();
             socket.write_all(&answer)?;
             let (other, secure) = &mut ends[1 - at];
-            other.write_all(&secure.seal(&said))?;
+            other.write_all(&secure.seal(&plaintext))?;
         }
     }
 }
@@ -229,7 +215,7 @@ fn encrypted_links_admit_no_middleman() {
     cluster.plan(Some(between.local_addr().unwrap()));
     let trusted: Vec<String> = cluster.members.iter().map(|member| member.keygen()).collect();
     for member in &mut cluster.members {
-        member.arguments.extend(["--trusted-keys".to_owned(), trusted.join(",")]);
+        member.set("--trusted-keys", &trusted.join(","));
         member.launch();
     }
     let wanted = cluster.members[0].address;
@@ -246,10 +232,10 @@ fn encrypted_links_admit_no_middleman() {
 fn cluster_key_controls_admission() {
     let place = tempfile::tempdir().unwrap();
     let (ours, other) = (place.path().join("ours.key"), place.path().join("other.key"));
-    let key = keygen_line(&["--new-cluster-key", text(&ours)], "cluster key");
-    let other_key = keygen_line(&["--new-cluster-key", text(&other)], "cluster key");
+    let key = keygen_line(&["--new-cluster-key", utf8(&ours)], "cluster key");
+    let other_key = keygen_line(&["--new-cluster-key", utf8(&other)], "cluster key");
     let certify = |data: &Path, file: &Path| {
-        let arguments = [text(data), "--cluster-key", text(file), "--cluster-name", "gridkv"];
+        let arguments = [utf8(data), "--cluster-key", utf8(file), "--cluster-name", "gridkv"];
         keygen_line(&arguments, "certificate")
     };
     let spec = Spec::memory().with(&format!("--cluster-security sign --cluster-key {key}"));
@@ -264,11 +250,7 @@ fn cluster_key_controls_admission() {
     // This node's key is certified by another cluster's key, which it trusts.
     let untrusted = cluster.plan(Some(cluster.members[0].address));
     certify(&cluster.members[untrusted].data, &other);
-    for word in &mut cluster.members[untrusted].arguments {
-        if *word == key {
-            word.clone_from(&other_key);
-        }
-    }
+    cluster.members[untrusted].set("--cluster-key", &other_key);
     is_refused(&mut cluster, untrusted, &["certificate"]);
 
     // Errors that a node can detect on its own are reported at startup.

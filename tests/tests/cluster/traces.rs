@@ -31,10 +31,8 @@ fn collect(listener: &TcpListener) -> Vec<Span> {
     }
     let mut body = vec![0; len];
     stream.read_exact(&mut body).expect("a body");
-    stream
-        .get_mut()
-        .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
-        .expect("it waits");
+    let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}";
+    stream.get_mut().write_all(response).expect("the exporter awaits the response");
     let body: Json = serde_json::from_slice(&body).expect("JSON");
     let text = |json: &Json| json.as_str().unwrap_or_default().to_owned();
     let mut spans = Vec::new();
@@ -54,7 +52,6 @@ fn collect(listener: &TcpListener) -> Vec<Span> {
     spans
 }
 
-/// All nodes that take part in an operation send spans of the same trace.
 #[test]
 fn spans_of_all_nodes_share_one_trace() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -15,7 +15,7 @@ struct Tally {
 }
 
 impl Tally {
-    /// Repeats an operation and tallies the outcomes. `ask` returns `None` if the operation had no
+    /// Repeats an operation and tallies the outcomes. `send` returns `None` if the operation had no
     /// effect. Every reply other than an error must satisfy `is_done`.
     fn of(mut ask: impl FnMut() -> Option<Value>, is_done: impl Fn(&Value) -> bool) -> Self {
         let mut tally = Self::default();
@@ -45,8 +45,8 @@ fn run_concurrently(cluster: &mut Cluster, work: impl Fn(&mut Client) -> Tally +
         let threads: Vec<_> =
             clients.into_iter().map(|mut client| scope.spawn(move || work(&mut client))).collect();
         threads.into_iter().fold(Tally::default(), |sum, thread| {
-            let its = thread.join().expect("it ends well");
-            assert!(its.done > 0, "whichever node is asked");
+            let its = thread.join().expect("the thread succeeds");
+            assert!(its.done > 0, "every client makes progress");
             Tally { done: sum.done + its.done, unknown: sum.unknown + its.unknown }
         })
     })
@@ -59,7 +59,7 @@ fn check(cluster: &mut Cluster, key: &str, each: i64, tally: Tally) {
     for member in &mut cluster.members {
         let found = text(&member.connect_at("linearizable").ask(&format!("GET {key}")));
         let found: i64 = found.parse().expect("a number");
-        assert_eq!(found % each, 0, "{key}: a part of a block");
+        assert_eq!(found % each, 0, "{key}: a partial transaction");
         let expected = tally.done..=tally.done + tally.unknown;
         assert!(expected.contains(&(found / each)), "{key}: {found}, {expected:?}");
     }

@@ -66,11 +66,7 @@ fn transport_mismatch_is_reported() {
     ] {
         let mut cluster = Cluster::start(1, &Spec::memory().with("--transport").with(members));
         let other = cluster.plan(Some(cluster.members[0].address));
-        for word in &mut cluster.members[other].arguments {
-            if word == members {
-                joiner.clone_into(word);
-            }
-        }
+        cluster.members[other].set("--transport", joiner);
         cluster.members[other].launch();
         let logged = cluster.members[0].wait_for_log(&[line, "`transport` must be the same"]);
         assert!(logged.contains("WARN"), "{logged}");
@@ -104,7 +100,7 @@ fn man_in_the_middle(own: SocketAddr, wanted: SocketAddr) {
     let quic = Registry::new().get("quic").expect("it is built in").open(&options);
     let quic = quic.expect("a free address");
     let wait = |descriptor: &OwnedFd| {
-        poll(&mut [PollFd::new(descriptor, PollFlags::IN)], None).expect("it gets ready");
+        poll(&mut [PollFd::new(descriptor, PollFlags::IN)], None).expect("poll succeeds");
     };
     let accept = |streams: &dyn Streams| loop {
         if let Some((socket, _)) = streams.accept().expect("a descriptor") {
@@ -114,14 +110,14 @@ fn man_in_the_middle(own: SocketAddr, wanted: SocketAddr) {
     };
     loop {
         let dialled = accept(&*quic.streams);
-        let far = quic.streams.dial(wanted).expect("it begins");
+        let far = quic.streams.dial(wanted).expect("the dial starts");
         assert_eq!(far.ready, Interest::Readable);
         wait(&far.socket);
         quic.streams.finish(&far.socket).expect("the node listens");
         let mut buffer = [0; 4_096];
         'relay: loop {
             let mut both = [&dialled, &*far.socket].map(|it| PollFd::new(it, PollFlags::IN));
-            poll(&mut both, None).expect("one of them speaks");
+            poll(&mut both, None).expect("poll succeeds");
             for [from, to] in [[&dialled, &*far.socket], [&*far.socket, &dialled]] {
                 match rustix::io::read(from, &mut buffer) {
                     Ok(0) => break 'relay,

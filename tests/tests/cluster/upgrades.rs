@@ -14,10 +14,10 @@ use gridkv_tests::until;
 
 const MEMBER_COUNT: usize = 3;
 const CLIENT_COUNT: usize = 4;
-/// The value of `closed` when no node is being drained. No node has this index.
+/// The value of `draining` when no node is being drained. No node has this index.
 const NONE: usize = usize::MAX;
 
-/// Increments a private and a shared counter on a node that accepts clients, until `is_over` is
+/// Increments a private and a shared counter on a node that accepts clients, until `stop` is
 /// set. Returns the number of increments.
 fn count(
     client: usize,
@@ -61,20 +61,17 @@ impl Drop for End<'_> {
     }
 }
 
-/// No request fails while nodes are upgraded one at a time.
 #[test]
 fn rolling_upgrade_fails_no_request() {
     // Emulate nodes of the previous release.
     let old = ["--protocol".to_owned(), VERSION_MIN.to_string()];
     let mut cluster = Cluster::start(MEMBER_COUNT, &Spec::file().with(&old.join(" ")));
     // Do not stop any node until all of them are ready.
-    for member in &mut cluster.members {
-        until("it wants clients", || member.program().page("/readyz").0 == 200);
-    }
+    cluster.wait_until_ready();
     let endpoints = cluster.endpoints();
-    let (closed, is_over, total) =
-        (AtomicUsize::new(NONE), AtomicBool::new(false), AtomicUsize::new(0));
-    let (closed, is_over, total) = (&closed, &is_over, &total);
+    let closed = &AtomicUsize::new(NONE);
+    let is_over = &AtomicBool::new(false);
+    let total = &AtomicUsize::new(0);
     thread::scope(|scope| {
         let endpoints = &endpoints[..];
         // Also stop the clients if this test fails.
@@ -85,15 +82,13 @@ fn rolling_upgrade_fails_no_request() {
         for at in 0..MEMBER_COUNT {
             let before = total.load(Ordering::Acquire);
             until("clients make progress", || total.load(Ordering::Acquire) > before + 50);
-            assert_eq!(
-                cluster.members[at].metric("gridkv_cluster_protocol_version"),
-                u64::from(VERSION_MIN)
-            );
+            let version = cluster.members[at].metric("gridkv_cluster_protocol_version");
+            assert_eq!(version, u64::from(VERSION_MIN));
             let admin = cluster.members[at].program().admin.to_string();
             say(&format!("node {at} is drained"));
             let drain = |wait| run(command(&["drain", "--wait", wait, "--admin", &admin]));
             assert!(drain("0s").status.success());
-            until("it says so", || {
+            until("the node reports draining", || {
                 let (code, why) = cluster.members[at].program().page("/readyz");
                 code == 503 && why.contains("draining")
             });
@@ -105,17 +100,19 @@ fn rolling_upgrade_fails_no_request() {
             say(&format!("node {at} starts"));
             cluster.members[at].arguments.retain(|it| !old.contains(it));
             cluster.members[at].start();
-            until("it wants clients", || cluster.members[at].program().page("/readyz").0 == 200);
+            until("readiness", || cluster.members[at].program().page("/readyz").0 == 200);
             closed.store(NONE, Ordering::Release);
         }
         is_over.store(true, Ordering::Release);
-        clients.into_iter().for_each(|client| assert!(client.join().expect("it ends well") > 0));
+        clients
+            .into_iter()
+            .for_each(|client| assert!(client.join().expect("the thread succeeds") > 0));
     });
     let counted = cluster.members[0].connect().ask("GET all");
     assert_eq!(counted, Value::Bulk(total.load(Ordering::Relaxed).to_string().into_bytes()));
 
     let mut speaks = |at: usize| cluster.members[at].metric("gridkv_cluster_protocol_version");
-    until("all speak the latest", || (0..MEMBER_COUNT).all(|at| speaks(at) == u64::from(VERSION)));
+    until("the upgrade", || (0..MEMBER_COUNT).all(|at| speaks(at) == u64::from(VERSION)));
     let member = &mut cluster.members[0];
     assert!(member.terminate().success());
     member.arguments.extend(old);

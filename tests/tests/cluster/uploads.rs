@@ -28,8 +28,8 @@ impl Remote {
         let script = format!(
             "cd {home}; to() {{ {shipped} store \"$@\"; }}\neval \"$(cat fault 2>/dev/null)\"\nto \"$2\" \"$3\"\n"
         );
-        std::fs::write(place.path().join("script"), script).expect("it is written");
-        std::fs::create_dir(place.path().join("store")).expect("it is made");
+        std::fs::write(place.path().join("script"), script).expect("the file is writable");
+        std::fs::create_dir(place.path().join("store")).expect("the directory is created");
         Self { target: format!("command:sh {home}/script {SECRET}"), place }
     }
 
@@ -38,7 +38,7 @@ impl Remote {
     }
 
     fn set_fault(&self, line: &str) {
-        std::fs::write(self.path("next"), line).expect("it is written");
+        std::fs::write(self.path("next"), line).expect("the file is writable");
         std::fs::rename(self.path("next"), self.path("fault")).expect("it is renamed");
     }
 
@@ -86,15 +86,12 @@ fn corrupt(directory: &Path, value: &[u8]) -> bool {
             return corrupt(&path, value);
         }
         let mut bytes = std::fs::read(&path).expect("a file");
-        let at = bytes.windows(value.len()).position(|it| it == value);
-        at.inspect(|at| {
-            bytes[*at] ^= 1;
-            // Replace the file instead of modifying it, so that the node's own hard link keeps the
-            // old bytes.
-            std::fs::remove_file(&path).expect("it is removed");
-            std::fs::write(&path, &bytes).expect("it is written");
-        })
-        .is_some()
+        let Some(at) = bytes.windows(value.len()).position(|it| it == value) else { return false };
+        bytes[at] ^= 1;
+        // Replace the file, so that the node's own hard link keeps the old bytes.
+        std::fs::remove_file(&path).expect("the file is removable");
+        std::fs::write(&path, &bytes).expect("the file is writable");
+        true
     })
 }
 
@@ -106,7 +103,7 @@ fn damaged_upload_is_reported_and_removes_nothing() {
     let mut client = node.connect();
     assert_eq!(client.ask("SET key first"), ok());
     client.ask("GRIDKV SNAPSHOT auto-1");
-    until("it is sent", || has_metric(&node, "uploads_total 1"));
+    until("the upload completes", || has_metric(&node, "uploads_total 1"));
 
     remote.set_fault("case $2$3 in put*.log) tr s S | to put \"$3\"; exit; esac");
     assert_eq!(client.ask("SET key second"), ok());
@@ -120,7 +117,7 @@ fn damaged_upload_is_reported_and_removes_nothing() {
     drop(node);
     remote.set_fault("");
     let node = remote.node();
-    until("the older one goes", || remote.names() == ["auto-2"]);
+    until("the older snapshot is pruned", || remote.names() == ["auto-2"]);
     assert!(health(&node).starts_with("OK") && has_metric(&node, "uploads_total 1"));
 
     let kept = remote.restore("auto-2", "kept", &[]);
@@ -144,14 +141,14 @@ fn corrupt_snapshot_does_not_replace_intact_one() {
     let mut client = node.connect();
     assert_eq!(client.ask("SET key precious"), ok());
     client.ask("GRIDKV SNAPSHOT auto-1");
-    until("it is sent", || has_metric(&node, "uploads_total 1"));
+    until("the upload completes", || has_metric(&node, "uploads_total 1"));
     remote.set_fault("exit 1");
     assert_eq!(client.ask("SET key fragile"), ok());
     let path = text(&client.ask("GRIDKV SNAPSHOT auto-2"));
     assert!(corrupt(path.as_ref(), b"fragile"));
     remote.set_fault("");
     let reported = "DEGRADED: snapshot auto-2 was uploaded with damaged records";
-    until("it is sent", || {
+    until("the upload completes", || {
         health(&node).starts_with(reported) && has_metric(&node, "uploads_waiting 0")
     });
     assert_eq!(remote.names(), ["auto-1", "auto-2"]);
@@ -202,7 +199,7 @@ fn scheduled_snapshot_of_cluster_restores_from_store() {
         member.arguments.extend(options.map(str::to_owned));
     }
     old.start_all();
-    until("one is whole", || remote.listed().iter().any(|it| it.ends_with("3 parts  complete")));
+    until("a full upload", || remote.listed().iter().any(|it| it.ends_with("3 parts  complete")));
     // The schedule continues while a member is down, and `latest` skips the incomplete snapshots.
     old.members[2].kill();
     old.members[0]

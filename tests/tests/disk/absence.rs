@@ -2,10 +2,12 @@
 //! backend on a slow disk.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, ok};
+use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::gated::Gate;
 use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};
 use gridkv_tests::until;
+
+use crate::wait_for_replies;
 
 /// Returns commands that reveal whether `k` exists, and their replies if it does not. Each is sent
 /// on its own connection and does not affect the others. (An array header, as in the reply to
@@ -26,6 +28,12 @@ fn probes() -> Vec<(&'static [&'static str], Value)> {
     ]
 }
 
+struct Rig {
+    node: Node,
+    gate: Gate,
+    _data: tempfile::TempDir,
+}
+
 impl Drop for Rig {
     /// A node waits for its disk during shutdown, so the gate must be open.
     fn drop(&mut self) {
@@ -33,28 +41,13 @@ impl Drop for Rig {
     }
 }
 
-struct Rig {
-    node: Node,
-    gate: Gate,
-    _data: tempfile::TempDir,
-}
-
 impl Rig {
     fn start(shape: Shape) -> Self {
-        let data = tempfile::tempdir().expect("a place for data");
+        let data = tempfile::tempdir().expect("a temporary directory");
         let gate = Gate::default();
         let builder = builder(shape).data(data.path().join("data"));
         let builder = with(builder, "segment", "1MiB");
         Self { node: Node::open(gate.install(builder)), gate, _data: data }
-    }
-
-    fn wait_for_cores(&self) {
-        let mut clients: Vec<Client> = (0..4).map(|_| self.node.connect()).collect();
-        for _ in 0..3 {
-            for client in &mut clients {
-                assert_eq!(client.ask("PING"), Value::Simple(b"PONG".to_vec()));
-            }
-        }
     }
 
     /// Deletes `k` with `deletion`, and sends the probes before the deletion is durable.
@@ -75,7 +68,7 @@ impl Rig {
                 (probe, client, reply)
             })
             .collect();
-        self.wait_for_cores();
+        wait_for_replies(&self.node);
         assert!(writer.has_no_input());
         for (probe, client, _) in &mut asked {
             assert!(client.has_no_input(), "{probe:?} is answered too early");

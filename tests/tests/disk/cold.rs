@@ -4,14 +4,11 @@
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::data::{on_disk, reopened};
-use gridkv_tests::node::{Node, SHAPES, Shape, builder};
+use gridkv_tests::node::{Node, SHAPES, Shape};
 use gridkv_tests::slow::Control;
 use gridkv_tests::until;
 
-fn start(shape: Shape) -> (Node, Control) {
-    let control = Control::default();
-    (Node::open(control.install(builder(shape))), control)
-}
+use crate::start_slow;
 
 /// Creates keys in each shard of one core, with their values on disk.
 fn cold_keys(node: &Node, control: &Control, shape: Shape) -> Vec<String> {
@@ -31,8 +28,8 @@ fn cold_keys(node: &Node, control: &Control, shape: Shape) -> Vec<String> {
 #[test]
 fn concurrent_keys_commands_complete_on_cold_store() {
     const COUNT: usize = 12_000;
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("data");
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
     let node = Node::open(on_disk(Shape { cores: 1, shards: 1 }, &data));
     let mut client = node.connect();
     for first in (0..COUNT).step_by(1_000) {
@@ -58,12 +55,12 @@ fn concurrent_keys_commands_complete_on_cold_store() {
 
 #[test]
 fn scan_stops_when_its_client_disconnects() {
-    let (node, control) = start(SHAPES[0]);
+    let (node, control) = start_slow(SHAPES[0]);
     let keys = cold_keys(&node, &control, SHAPES[0]);
     let (mut gone, mut other) = (node.connect(), node.connect());
     let Value::Integer(id) = gone.ask("CLIENT ID") else { panic!("a number") };
     gone.send(&["KEYS", "*"]);
-    until("it reads", || !control.reads().is_empty());
+    until("a read starts", || !control.reads().is_empty());
     assert_eq!(other.call(&["CLIENT", "KILL", "ID", &id.to_string()]), Value::Integer(1));
     let store = node.engine.handle().blocking();
     let mut scan = store.keys().unwrap();
@@ -77,7 +74,7 @@ fn scan_stops_when_its_client_disconnects() {
 #[test]
 fn transaction_loads_its_records_concurrently() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let keys = cold_keys(&node, &control, shape);
         let mut client = node.connect();
         assert_eq!(client.ask("MULTI"), ok());
@@ -85,7 +82,7 @@ fn transaction_loads_its_records_concurrently() {
             assert_eq!(client.call(&["GET", key]), Value::Simple(b"QUEUED".to_vec()));
         }
         client.send(&["EXEC"]);
-        until("all are asked for", || control.reads().len() == keys.len());
+        until("all reads start", || control.reads().len() == keys.len());
         keys.iter().for_each(|key| control.read(key));
         assert_eq!(client.reply(), Value::Array(keys.iter().map(bulk).collect()));
         assert_eq!(control.reads().len(), keys.len(), "each is read once");
@@ -96,14 +93,16 @@ fn transaction_loads_its_records_concurrently() {
 #[test]
 fn script_loads_its_keys_concurrently() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let keys = cold_keys(&node, &control, shape);
         let mut client = node.connect();
-        let script = "local all = {} for i, key in ipairs(KEYS) do all[i] = redis.call('GET', key) end return all";
+        let script = "local all = {} \
+                      for i, key in ipairs(KEYS) do all[i] = redis.call('GET', key) end \
+                      return all";
         let count = keys.len().to_string();
         let words = ["EVAL", script, &count].map(str::to_owned);
         client.send(&[&words[..], &keys].concat());
-        until("all are asked for", || control.reads().len() == keys.len());
+        until("all reads start", || control.reads().len() == keys.len());
         keys.iter().for_each(|key| control.read(key));
         assert_eq!(client.reply(), Value::Array(keys.iter().map(bulk).collect()));
         node.stop();
@@ -115,7 +114,7 @@ fn script_loads_its_keys_concurrently() {
 #[test]
 fn exec_does_not_read_watched_keys() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let keys = cold_keys(&node, &control, shape);
         let (mut client, mut other) = (node.connect(), node.connect());
         control.read_at_once();
@@ -140,8 +139,8 @@ fn exec_does_not_read_watched_keys() {
 /// Client-side caching needs a key's expiry time, which is available in the index.
 #[test]
 fn exists_reads_no_value_while_tracking() {
-    let place = tempfile::tempdir().unwrap();
-    let node = Node::open(on_disk(SHAPES[0], place.path()));
+    let root = tempfile::tempdir().unwrap();
+    let node = Node::open(on_disk(SHAPES[0], root.path()));
     let (mut client, mut cache, value) = (node.connect(), node.connect(), "v".repeat(100_000));
     (0..200).for_each(|number| drop(client.ask(&format!("SET k{number} {value} EX 1000"))));
     cache.ask("HELLO 3");

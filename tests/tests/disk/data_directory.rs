@@ -11,7 +11,7 @@ use gridkv_tests::program::Program;
 
 /// Returns the error message of a node that fails to open, and checks that it is a single line.
 fn refusal(opened: Result<Engine, OpenError>) -> String {
-    let message = opened.expect_err("it cannot be used").to_string();
+    let message = opened.expect_err("opening fails").to_string();
     assert!(!message.contains('\n'), "{message}");
     message
 }
@@ -22,8 +22,8 @@ fn key_count(node: &Node) -> Value {
 
 #[test]
 fn restart_with_other_core_counts_keeps_everything() {
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("data");
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
     let node = Node::open(on_disk(Shape { cores: 2, shards: 3 }, &data));
     let mut client = node.connect();
     for number in 0..300 {
@@ -64,8 +64,8 @@ fn restart_with_other_core_counts_keeps_everything() {
 
 #[test]
 fn flush_survives_a_restart() {
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("data");
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
     let node = Node::open(on_disk(Shape { cores: 1, shards: 2 }, &data));
     let mut client = node.connect();
     for number in 0..100 {
@@ -83,34 +83,37 @@ fn flush_survives_a_restart() {
 /// An unusable directory is rejected with a message that says what to do.
 #[test]
 fn unusable_directory_is_refused_with_advice() {
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("data");
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
     let shape = Shape { cores: 1, shards: 2 };
     let node = Node::open(on_disk(shape, &data));
     node.engine.handle().blocking().snapshot(Some("first")).unwrap();
-    let said = refusal(on_disk(shape, &data).open());
+    let error = refusal(on_disk(shape, &data).open());
     let holder = format!("already open in this process, or in process {}", std::process::id());
-    assert!(said.contains(&holder) && said.contains("close it, or use another"), "{said}");
+    assert!(error.contains(&holder) && error.contains("close it, or use another"), "{error}");
     node.stop();
 
-    let said = refusal(on_disk(Shape { cores: 1, shards: 3 }, &data).open());
-    assert!(said.contains("was created with 2 shards") && said.contains("restore"), "{said}");
-    let said = refusal(reopened(1, &data.join("snapshots/first")).open());
-    assert!(said.contains("is a snapshot: restore it into a new directory"), "{said}");
-    let said = refusal(reopened(1, place.path()).open());
-    assert!(said.contains("is not a GridKV directory") && said.contains("new or empty"), "{said}");
+    let error = refusal(on_disk(Shape { cores: 1, shards: 3 }, &data).open());
+    assert!(error.contains("was created with 2 shards") && error.contains("restore"), "{error}");
+    let error = refusal(reopened(1, &data.join("snapshots/first")).open());
+    assert!(error.contains("is a snapshot: restore it into a new directory"), "{error}");
+    let error = refusal(reopened(1, root.path()).open());
+    assert!(
+        error.contains("is not a GridKV directory") && error.contains("new or empty"),
+        "{error}"
+    );
 
     let shard = data.join("shard-0001");
-    std::fs::rename(&shard, place.path().join("elsewhere")).unwrap();
-    let said = refusal(reopened(1, &data).open());
-    assert!(said.contains("shard-0001 is missing: put it back"), "{said}");
-    std::fs::rename(place.path().join("elsewhere"), &shard).unwrap();
+    std::fs::rename(&shard, root.path().join("elsewhere")).unwrap();
+    let error = refusal(reopened(1, &data).open());
+    assert!(error.contains("shard-0001 is missing: put it back"), "{error}");
+    std::fs::rename(root.path().join("elsewhere"), &shard).unwrap();
 
     let manifest = data.join("MANIFEST");
     let text = std::fs::read_to_string(&manifest).unwrap();
     std::fs::write(&manifest, text.replace("shards = 2", "shards = 1")).unwrap();
-    let said = refusal(reopened(1, &data).open());
-    assert!(said.contains("MANIFEST is damaged"), "{said}");
+    let error = refusal(reopened(1, &data).open());
+    assert!(error.contains("MANIFEST is damaged"), "{error}");
     std::fs::write(&manifest, &text).unwrap();
     Node::open(reopened(1, &data)).stop();
 }
@@ -143,8 +146,8 @@ impl Drop for SmallDisk<'_> {
 
 #[test]
 fn lsm_starts_on_a_full_disk() {
-    let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("disk");
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("disk");
     let Some(disk) = SmallDisk::mount(&path) else {
         gridkv_tests::process::say("SKIPPED: no file system can be mounted here");
         return;
@@ -166,14 +169,14 @@ fn lsm_starts_on_a_full_disk() {
     }
     assert_eq!(text(&client.ask("GET kept")), "1");
     disk.resize("1g");
-    gridkv_tests::until("writes are taken again", || client.ask("SET new 1") == ok());
+    gridkv_tests::until("writes are accepted again", || client.ask("SET new 1") == ok());
     node.stop();
 }
 
 #[test]
 fn full_disk_rejects_writes_until_space_is_freed() {
-    let place = tempfile::tempdir().unwrap();
-    let path = place.path().join("disk");
+    let root = tempfile::tempdir().unwrap();
+    let path = root.path().join("disk");
     let Some(_disk) = SmallDisk::mount(&path) else {
         gridkv_tests::process::say("SKIPPED: no file system can be mounted here");
         return;
@@ -200,10 +203,12 @@ fn full_disk_rejects_writes_until_space_is_freed() {
     for number in 0..written - 2 {
         // A delete may be rejected briefly while files of dead records are being freed.
         let delete = format!("DEL key:{number}");
-        gridkv_tests::until("a deletion is taken", || client.ask(&delete) == Value::Integer(1));
+        gridkv_tests::until("the deletion is accepted", || {
+            client.ask(&delete) == Value::Integer(1)
+        });
     }
     let again = || client.call(&["SET", "another", &value]) == ok();
-    gridkv_tests::until("writes are taken again", again);
+    gridkv_tests::until("writes are accepted again", again);
     let kept = written - 1;
     assert_eq!(client.ask(&format!("GET key:{kept}")), bulk(&value));
     node.stop();
@@ -218,8 +223,8 @@ fn full_disk_rejects_writes_until_space_is_freed() {
 /// Every kind of graceful shutdown preserves all data.
 #[test]
 fn orderly_exit_keeps_all_data() {
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("data");
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
     let data = data.to_str().unwrap();
     let arguments =
         ["--storage", "file", "--data", data, "--segment", "1MiB", "--durability", "none"];
@@ -248,8 +253,8 @@ fn server_stores_on_disk_by_default() {
     let mut volatile = Program::start(&["--storage", "memory"]);
     volatile.terminate();
     assert!(volatile.lines.iter().any(|line| line.contains(warning)), "{:#?}", volatile.lines);
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("data");
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
     let mut durable = Program::start(&["--storage", "file", "--data", data.to_str().unwrap()]);
     durable.terminate();
     assert!(

@@ -16,7 +16,7 @@ use gridkv_tests::node::{Node, SHAPES, builder, with};
 const FILE: FileId = FileId(1);
 
 /// An in-memory store with a dummy WAL: a single block that is rewritten for each commit.
-#[expect(clippy::duplicated_attributes, reason = "each names a part")]
+#[expect(clippy::duplicated_attributes, reason = "each delegates another trait")]
 #[derive(Delegate)]
 #[delegate(Replicable, target = "memory")]
 #[delegate(Keyspace, target = "memory")]
@@ -33,10 +33,10 @@ struct Blocks {
 
 impl Blocks {
     fn new(options: &Options, write_count: &Arc<AtomicUsize>) -> Self {
-        let place = options.disk.as_ref().expect("a node gives a store on disk its place");
+        let place = options.disk.as_ref().expect("a disk backend gets disk options");
         let opened = DirectDisk::open(&place.directory, place.io.clone(), place.sync_method);
-        let mut disk = opened.expect("the directory is there");
-        disk.start(Op::Create { file: FILE, bytes: 4_096, is_written: true });
+        let mut disk = opened.expect("the directory exists");
+        disk.start(Op::Create { file: FILE, bytes: 4_096, write_zeros: true });
         Self {
             memory: MemoryStorage::new(options),
             disk,
@@ -105,8 +105,8 @@ impl Log for Blocks {
     }
 
     fn close(&mut self) {
-        assert_eq!(self.writing, None, "the ring has done all when a store is closed");
-        assert_eq!(self.durable, self.appended, "everybody was answered");
+        assert_eq!(self.writing, None, "no I/O is in flight when a store is closed");
+        assert_eq!(self.durable, self.appended, "all writes are durable");
     }
 }
 
@@ -115,10 +115,9 @@ fn install(builder: Builder, data: &std::path::Path, write_count: &Arc<AtomicUsi
     let open = move |options: &Options| Ok(Box::new(Blocks::new(options, &count)) as _);
     let builder =
         builder.register_backend("file", Backend::new(Retention::Disk, open)).storage("file");
-    with(with(builder, "data", data.to_str().expect("a plain name")), "sync", "fdatasync")
+    with(with(builder, "data", data.to_str().expect("the path is UTF-8")), "sync", "fdatasync")
 }
 
-/// Writes are acknowledged once the ring reports that they are on disk.
 #[test]
 fn writes_are_answered_after_the_rings_completion() {
     for shape in SHAPES {
@@ -141,7 +140,7 @@ fn writes_are_answered_after_the_rings_completion() {
         let store = node.engine.handle().blocking();
         assert_eq!(store.get(&keys[0]), Ok(Some(b"4000".to_vec())));
         let commits = write_count.load(Ordering::Relaxed);
-        assert!((50..4_000).contains(&commits), "{commits} commits for what came together");
+        assert!((50..4_000).contains(&commits), "{commits} commits; writes must be grouped");
         // Run a multi-step command while the executor is asleep.
         assert_eq!(clients[0].call(&["RENAME", &keys[0], "other"]), ok());
         node.stop();

@@ -4,14 +4,11 @@ use futures_lite::future::block_on;
 use gridkv::{BatchResult, Condition, Error, Expiry, SetOptions, SetOutcome};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
-use gridkv_tests::node::{Node, SHAPES, Shape, builder};
+use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::slow::Control;
 use gridkv_tests::until;
 
-fn start(shape: Shape) -> (Node, Control) {
-    let control = Control::default();
-    (Node::open(control.install(builder(shape))), control)
-}
+use crate::start_slow;
 
 /// Waits until every core has finished all earlier work.
 fn wait_for_cores(node: &Node) {
@@ -21,14 +18,14 @@ fn wait_for_cores(node: &Node) {
 }
 
 fn until_read(control: &Control, key: &str) {
-    until("the read is begun", || control.reads().iter().any(|it| it == key));
+    until("the read starts", || control.reads().iter().any(|it| it == key));
 }
 
 /// Commands on a key keep their order while the first one waits for the disk.
 #[test]
 fn commands_keep_order_behind_a_disk_read() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         for key in node.key_of_each_shard() {
             let (mut first, mut second) = (node.connect(), node.connect());
             assert_eq!(first.call(&["SET", &key, "1"]), ok());
@@ -63,7 +60,7 @@ fn commands_keep_order_behind_a_disk_read() {
 #[test]
 fn other_keys_are_served_while_one_waits() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let (slow, quick) = (&node.keys_of(0, 2)[0], &node.keys_of(0, 2)[1]);
         let (mut waiting, mut other) = (node.connect(), node.connect());
         assert_eq!(waiting.call(&["MSET", slow, "slow", quick, "quick"]), ok());
@@ -90,7 +87,7 @@ fn other_keys_are_served_while_one_waits() {
 /// Replies from another core arrive in the order in which they become ready.
 #[test]
 fn forwarded_answers_arrive_as_they_become_ready() {
-    let (node, control) = start(SHAPES[1]);
+    let (node, control) = start_slow(SHAPES[1]);
     let keys = [node.keys_of(0, 20), node.keys_of(1, 20)].concat();
     let mut clients: Vec<Client> = (0..4).map(|_| node.connect()).collect();
     for key in &keys {
@@ -103,7 +100,7 @@ fn forwarded_answers_arrive_as_they_become_ready() {
         keys.iter().for_each(|key| client.send(&["GET", key]));
     }
     // Complete the reads in reverse, so that all but one finish out of order.
-    for key in keys.iter().step_by(3).collect::<Vec<_>>().into_iter().rev() {
+    for key in keys.iter().step_by(3).rev() {
         control.read(key);
     }
     for client in &mut clients {
@@ -115,7 +112,7 @@ fn forwarded_answers_arrive_as_they_become_ready() {
 #[test]
 fn multi_key_commands_wait_for_the_disk() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let mut client = node.connect();
         let keys: Vec<String> = (0..600).map(|number| format!("key:{number}")).collect();
         let pairs: Vec<String> =
@@ -138,7 +135,7 @@ fn multi_key_commands_wait_for_the_disk() {
 #[test]
 fn scan_over_keys_on_disk_is_complete() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let mut client = node.connect();
         let mut keys: Vec<String> = (0..500).map(|number| format!("key:{number}")).collect();
         for key in &keys {
@@ -175,20 +172,13 @@ fn scan_over_keys_on_disk_is_complete() {
 #[test]
 fn failed_read_fails_one_command() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         for key in node.key_of_each_shard() {
             let mut client = node.connect();
             assert_eq!(client.call(&["SET", &key, "value"]), ok());
             control.put_on_disk(&key);
-            client.send_raw(
-                &[
-                    encode(&["GET", &key]),
-                    encode(&["SET", &key, "new"]),
-                    encode(&["GET", &key]),
-                    encode(&["PING"]),
-                ]
-                .concat(),
-            );
+            let (get, set) = (encode(&["GET", &key]), encode(&["SET", &key, "new"]));
+            client.send_raw(&[get.clone(), set, get, encode(&["PING"])].concat());
             until_read(&control, &key);
             control.fail_read(&key);
             let error = "ERR the record in 0000000001.log at offset 4096 is damaged";
@@ -209,7 +199,7 @@ fn failed_read_fails_one_command() {
 #[test]
 fn writes_wait_for_wal_space() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let keys = node.key_of_each_shard();
         let (here, there) = (&keys[0], &keys[keys.len() - 1]);
         let mut client = node.connect();
@@ -237,7 +227,7 @@ fn writes_wait_for_wal_space() {
 #[test]
 fn multi_write_commands_run_once_under_backpressure() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let keys = node.keys_of(0, 4);
         let mut client = node.connect();
         assert_eq!(client.call(&["SET", &keys[0], "value"]), ok());
@@ -262,7 +252,7 @@ fn multi_write_commands_run_once_under_backpressure() {
 #[test]
 fn api_calls_wait_for_the_disk() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let handle = node.engine.handle();
         let store = handle.blocking();
         for key in node.key_of_each_shard() {
@@ -297,7 +287,7 @@ fn api_calls_wait_for_the_disk() {
 #[test]
 fn batch_waits_for_its_keys_together() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let handle = node.engine.handle();
         let keys = [node.keys_of(0, 5), node.key_of_each_shard()].concat();
         for key in &keys {
@@ -312,7 +302,7 @@ fn batch_waits_for_its_keys_together() {
         let mut distinct = keys.clone();
         distinct.sort_unstable();
         distinct.dedup();
-        until("all reads are begun", || control.reads().len() == distinct.len());
+        until("all reads start", || control.reads().len() == distinct.len());
         assert!(!running.is_finished());
         keys.iter().for_each(|key| control.read(key));
         let results = running.join().unwrap();
@@ -328,7 +318,7 @@ fn batch_waits_for_its_keys_together() {
 #[test]
 fn shutdown_answers_requests_waiting_for_disk() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let keys = node.key_of_each_shard();
         let mut client = node.connect();
         keys.iter().for_each(|key| assert_eq!(client.call(&["SET", key, "value"]), ok()));
@@ -340,7 +330,7 @@ fn shutdown_answers_requests_waiting_for_disk() {
         let shards = keys.len();
         let handle = node.engine.handle().blocking();
         let stopping = std::thread::spawn(move || node.engine.shutdown());
-        until("the engine takes no calls", || handle.exists("x") == Err(Error::Closed));
+        until("the engine rejects calls", || handle.exists("x") == Err(Error::Closed));
         assert!(client.has_no_input());
         keys.iter().for_each(|key| control.read(key));
         keys.iter().for_each(|_| assert_eq!(client.reply(), bulk("value")));

@@ -1,38 +1,19 @@
 //! Replies to writes are sent only once the writes are durable.
 
 use futures_lite::future::block_on;
-use gridkv::{
-    Builder, Durability, Error, NodeId, Outcome, SetOptions, SetOutcome, Timestamp, Version,
-};
+use gridkv::{Durability, Error, NodeId, Outcome, SetOptions, SetOutcome, Timestamp, Version};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, encode, ok, text};
-use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};
+use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::slow::Control;
 use gridkv_tests::until;
 
+use crate::{open_slow, start_slow, wait_for_replies};
+
 const LOST: &str = "UNKNOWN the write-ahead log could not be made durable: the write may be lost";
-
-fn start(shape: Shape) -> (Node, Control) {
-    open(builder(shape))
-}
-
-fn open(builder: Builder) -> (Node, Control) {
-    let control = Control::default();
-    (Node::open(control.install(builder)), control)
-}
 
 fn error(text: &str) -> Value {
     Value::Error(text.as_bytes().to_vec())
-}
-
-/// Waits until every core has finished all earlier work and sent its replies.
-fn wait_for_cores(node: &Node) {
-    let mut clients: Vec<Client> = (0..4).map(|_| node.connect()).collect();
-    for _ in 0..3 {
-        for client in &mut clients {
-            assert_eq!(client.ask("PING"), Value::Simple(b"PONG".to_vec()));
-        }
-    }
 }
 
 fn until_applied(control: &Control, count: usize) {
@@ -42,7 +23,7 @@ fn until_applied(control: &Control, count: usize) {
 #[test]
 fn set_is_answered_when_it_is_durable() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         control.hold_commits();
         // Cover keys on the client's own core and on another one.
         let keys = node.key_of_each_shard();
@@ -51,7 +32,7 @@ fn set_is_answered_when_it_is_durable() {
             keys.iter().for_each(|key| client.send(&["SET", key, "value"]));
         }
         until_applied(&control, 2 * keys.len());
-        wait_for_cores(&node);
+        wait_for_replies(&node);
         assert!(clients.iter_mut().all(Client::has_no_input));
         control.commit();
         for client in &mut clients {
@@ -65,14 +46,14 @@ fn set_is_answered_when_it_is_durable() {
 #[test]
 fn multi_key_replies_wait_for_all_logs() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let keys = node.key_of_each_shard();
         let mut client = node.connect();
         control.hold_commits();
         let pairs: Vec<String> = keys.iter().flat_map(|key| [key.clone(), "1".into()]).collect();
         client.send(&[vec!["MSET".to_owned()], pairs].concat());
         until_applied(&control, keys.len());
-        wait_for_cores(&node);
+        wait_for_replies(&node);
         assert!(client.has_no_input());
         control.commit();
         assert_eq!(client.reply(), ok());
@@ -80,7 +61,7 @@ fn multi_key_replies_wait_for_all_logs() {
         let before = control.applied_count();
         client.send(&[vec!["DEL".to_owned()], keys.clone()].concat());
         until_applied(&control, before + keys.len());
-        wait_for_cores(&node);
+        wait_for_replies(&node);
         assert!(client.has_no_input());
         control.commit();
         assert_eq!(client.reply(), Value::Integer(i64::try_from(keys.len()).unwrap()));
@@ -91,7 +72,7 @@ fn multi_key_replies_wait_for_all_logs() {
 #[test]
 fn api_calls_return_once_durable() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let handle = node.engine.handle();
         for key in node.key_of_each_shard() {
             control.hold_commits();
@@ -116,7 +97,7 @@ fn api_calls_return_once_durable() {
                 }),
             ];
             until_applied(&control, before + 3);
-            wait_for_cores(&node);
+            wait_for_replies(&node);
             assert!(calls.iter().all(|call| !call.is_finished()));
             control.commit();
             for call in calls {
@@ -131,7 +112,7 @@ fn api_calls_return_once_durable() {
 #[test]
 fn value_is_shown_only_when_durable() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let keys = node.keys_of(0, 2);
         let (fresh, settled) = (&keys[0], &keys[1]);
         let [mut writer, mut reader, mut other] = [(); 3].map(|()| node.connect());
@@ -143,7 +124,7 @@ fn value_is_shown_only_when_durable() {
         reader.send(&["GET", fresh]);
         assert_eq!(other.call(&["GET", settled]), bulk("old"));
         assert_eq!(other.call(&["SET", settled, "x", "NX"]), Value::Null);
-        wait_for_cores(&node);
+        wait_for_replies(&node);
         assert!(reader.has_no_input());
         assert!(writer.has_no_input());
         control.commit();
@@ -154,7 +135,7 @@ fn value_is_shown_only_when_durable() {
         writer.send(&["DEL", fresh]);
         until_applied(&control, before + 2);
         reader.send(&["GET", fresh]);
-        wait_for_cores(&node);
+        wait_for_replies(&node);
         assert!(reader.has_no_input());
         control.commit();
         assert_eq!(reader.reply(), Value::Null);
@@ -167,7 +148,7 @@ fn value_is_shown_only_when_durable() {
 #[test]
 fn held_reply_delays_only_its_connection() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let keys = node.key_of_each_shard();
         let (mut client, mut other) = (node.connect(), node.connect());
         control.hold_commits();
@@ -180,7 +161,7 @@ fn held_reply_delays_only_its_connection() {
         client.send_raw(&pipeline);
         until_applied(&control, keys.len());
         assert_eq!(client.reply(), bulk("first"));
-        wait_for_cores(&node);
+        wait_for_replies(&node);
         assert!(client.has_no_input());
         assert_eq!(other.call(&["GET", "absent"]), Value::Null);
         control.commit();
@@ -197,7 +178,7 @@ fn held_reply_delays_only_its_connection() {
 fn long_pipelines_of_writes_are_answered_in_full() {
     const COUNT: usize = 100_000;
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let mut client = node.connect();
         control.hold_commits();
         let mut sender = client.sender();
@@ -225,7 +206,7 @@ fn long_pipelines_of_writes_are_answered_in_full() {
 #[test]
 fn failed_log_makes_held_writes_unknown() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let keys = node.keys_of(0, 3);
         let (settled, lost, fresh) = (&keys[0], &keys[1], &keys[2]);
         let store = node.engine.handle().blocking();
@@ -246,7 +227,7 @@ fn failed_log_makes_held_writes_unknown() {
             move || store.set(lost, "3")
         });
         until_applied(&control, before + 7);
-        wait_for_cores(&node);
+        wait_for_replies(&node);
         control.fail_log();
         for client in [&mut near, &mut far] {
             assert_eq!(client.reply(), Value::Simple(b"PONG".to_vec()));
@@ -256,11 +237,8 @@ fn failed_log_makes_held_writes_unknown() {
         assert_eq!(call.join().unwrap(), Err(Error::NotDurable));
         assert_eq!(Error::NotDurable.outcome(), Outcome::Unknown);
         for client in [&mut near, &mut far] {
-            let refused = client.call(&["SET", fresh, "value"]);
-            assert!(
-                text(&refused).starts_with("MISCONF the write-ahead log has failed"),
-                "{refused:?}"
-            );
+            let reply = text(&client.call(&["SET", fresh, "value"]));
+            assert!(reply.starts_with("MISCONF the write-ahead log has failed"), "{reply}");
             assert_eq!(client.call(&["GET", settled]), bulk("old"));
             assert_eq!(client.call(&["GET", lost]), error(LOST));
         }
@@ -272,7 +250,7 @@ fn failed_log_makes_held_writes_unknown() {
 
 #[test]
 fn full_disk_serves_reads_and_deletions_only() {
-    let (node, control) = start(SHAPES[1]);
+    let (node, control) = start_slow(SHAPES[1]);
     let mut client = node.connect();
     for key in node.key_of_each_shard() {
         assert_eq!(client.call(&["SET", &key, "value"]), ok());
@@ -294,7 +272,7 @@ fn full_disk_serves_reads_and_deletions_only() {
 #[test]
 fn flush_waits_for_every_log() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let mut client = node.connect();
         let mut keys = node.key_of_each_shard();
         for key in &keys {
@@ -308,7 +286,7 @@ fn flush_waits_for_every_log() {
         control.hold_commits_of(last_of_first_core.saturating_sub(2));
         client.send(&["FLUSHALL"]);
         until("a shard is at capacity", || control.capacity_waiter_count() == 1);
-        wait_for_cores(&node);
+        wait_for_replies(&node);
         assert!(client.has_no_input());
         // The other shards are already empty. Later writes to them are not affected by the flush.
         let (mut other, mut looking) = (node.connect(), node.connect());
@@ -318,7 +296,7 @@ fn flush_waits_for_every_log() {
         }
         assert_eq!(looking.call(&["EXISTS", &full]), Value::Integer(1));
         control.free_capacity();
-        wait_for_cores(&node);
+        wait_for_replies(&node);
         assert!(client.has_no_input(), "it is not durable yet");
         control.commit();
         assert_eq!(client.reply(), ok());
@@ -340,7 +318,7 @@ fn write_may_choose_its_own_durability() {
         std::thread::spawn(move || store.set_with(key, "value", options))
     };
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         control.hold_commits();
         for key in node.key_of_each_shard() {
             let answered = set(&node, &key, Durability::None).join().unwrap();
@@ -350,7 +328,7 @@ fn write_may_choose_its_own_durability() {
         control.commit();
         node.stop();
 
-        let (node, control) = open(with(builder(shape), "durability", "interval:1h"));
+        let (node, control) = open_slow(with(builder(shape), "durability", "interval:1h"));
         control.hold_commits();
         let mut client = node.connect();
         for key in node.key_of_each_shard() {
@@ -359,7 +337,7 @@ fn write_may_choose_its_own_durability() {
             let (applied, requests) = (control.applied_count(), control.commit_requests());
             let waiting = set(&node, &key, Durability::Commit);
             until_applied(&control, applied + 1);
-            wait_for_cores(&node);
+            wait_for_replies(&node);
             assert!(!waiting.is_finished());
             assert_eq!(control.commit_requests(), requests + 1);
             control.commit();
@@ -373,7 +351,7 @@ fn write_may_choose_its_own_durability() {
 /// The durability level can be changed at run time, within the limits of the stores.
 #[test]
 fn durability_changes_within_the_stores_limits() {
-    let (node, control) = open(with(builder(SHAPES[1]), "durability", "interval:2s"));
+    let (node, control) = open_slow(with(builder(SHAPES[1]), "durability", "interval:2s"));
     let mut client = node.connect();
     let appendfsync = |client: &mut Client| match client.ask("CONFIG GET appendfsync") {
         Value::Array(pair) => text(&pair[1]),
@@ -387,7 +365,7 @@ fn durability_changes_within_the_stores_limits() {
     control.hold_commits();
     client.send(&["SET", "key", "value"]);
     until_applied(&control, 1);
-    wait_for_cores(&node);
+    wait_for_replies(&node);
     assert!(client.has_no_input());
     assert_eq!(control.commit_requests(), 1);
     control.commit();
@@ -401,7 +379,7 @@ fn durability_changes_within_the_stores_limits() {
 #[test]
 fn held_replies_are_sent_before_shutdown() {
     for shape in SHAPES {
-        let (node, control) = start(shape);
+        let (node, control) = start_slow(shape);
         let keys = node.key_of_each_shard();
         let mut client = node.connect();
         control.hold_commits();
@@ -409,7 +387,7 @@ fn held_replies_are_sent_before_shutdown() {
         until_applied(&control, keys.len());
         let handle = node.engine.handle().blocking();
         let stopping = std::thread::spawn(move || node.engine.shutdown());
-        until("the engine takes no calls", || handle.exists("x") == Err(Error::Closed));
+        until("the engine rejects calls", || handle.exists("x") == Err(Error::Closed));
         assert!(client.has_no_input());
         control.commit();
         keys.iter().for_each(|_| assert_eq!(client.reply(), ok()));

@@ -17,8 +17,8 @@ fn check(client: &mut Client) {
 #[test]
 fn hashes_outlast_restart_export_and_import() {
     for storage in ["file", "lsm"] {
-        let place = tempfile::tempdir().unwrap();
-        let (data, file) = (place.path().join("data"), place.path().join("dump.rdb"));
+        let root = tempfile::tempdir().unwrap();
+        let (data, file) = (root.path().join("data"), root.path().join("dump.rdb"));
         let node = Node::open(on_disk(SHAPES[1], &data).storage(storage));
         let mut client = node.connect();
         let long = format!("HSET long a 1 b {}", "v".repeat(200_000));

@@ -51,11 +51,11 @@ fn wait_until_still(programs: &[&Program]) {
 /// An idle node uses no CPU, regardless of its durability level and idle strategy.
 #[test]
 fn idle_node_uses_no_cpu() {
-    let place = tempfile::tempdir().unwrap();
+    let root = tempfile::tempdir().unwrap();
     let mut programs = Vec::new();
     for durability in ["commit", "interval:200ms", "none"] {
         for idle in ["park", "batch:100us", "spin:50us"] {
-            let data = place.path().join(format!("{durability} {idle}"));
+            let data = root.path().join(format!("{durability} {idle}"));
             let data = data.to_str().unwrap();
             let mut arguments = vec!["--storage", "file", "--data", data, "--cores", "1"];
             arguments.extend(["--segment", "1MiB", "--durability", durability, "--idle", idle]);
@@ -83,5 +83,5 @@ fn idle_node_uses_no_cpu() {
             busy.push(format!("{durability}, {idle}: {ticks} ticks"));
         }
     }
-    assert!(busy.is_empty(), "{busy:?} in {MEASURED:?} of nothing");
+    assert!(busy.is_empty(), "CPU time used while idle: {busy:?}");
 }

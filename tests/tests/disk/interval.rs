@@ -30,7 +30,7 @@ fn metric(program: &Program, name: &str) -> u64 {
 }
 
 fn start(data: &Path, interval: Duration) -> Program {
-    let data = data.to_str().expect("a path that is a text");
+    let data = data.to_str().expect("the path is UTF-8");
     let interval = format!("interval:{}ms", interval.as_millis());
     let durability = ["--durability", &interval, "--cores", "1"];
     Program::start(&[&["--storage", "file", "--data", data][..], &durability].concat())
@@ -63,13 +63,13 @@ fn read(client: &mut Client, count: usize) {
 }
 
 impl Load {
-    /// Returns the number of pairs that fit into `LOADED`.
+    /// Returns the number of pairs that fit into [`LOADED`].
     fn pairs(&self) -> u64 {
-        u64::try_from(LOADED.as_millis() / (self.interval * 2).as_millis()).expect("a few")
+        u64::try_from(LOADED.as_millis() / (self.interval * 2).as_millis()).expect("fits in u64")
     }
 }
 
-/// Writes until there are enough pairs or `is_over` is set. Returns the number of pairs.
+/// Writes until this or another writer has enough pairs. Returns the number of pairs.
 fn write(client: &mut Client, load: Load, is_over: &AtomicBool) -> u64 {
     let value = "v".repeat(100);
     let set = |number| encode(&["SET", &format!("key:{number}"), &value]);
@@ -105,8 +105,8 @@ fn write(client: &mut Client, load: Load, is_over: &AtomicBool) -> u64 {
 
 /// Writes on two connections, and fails if there were fewer syncs than the guarantee requires.
 fn assert_syncs(load: Load) {
-    let place = tempfile::tempdir().expect("a directory for files");
-    let program = start(&place.path().join("data"), load.interval);
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let program = start(&root.path().join("data"), load.interval);
     let (syncs, records) = ("gridkv_log_syncs_total", "gridkv_log_records_total");
     let before = (metric(&program, syncs), metric(&program, records));
     let is_over = AtomicBool::new(false);
@@ -115,7 +115,7 @@ fn assert_syncs(load: Load) {
         let is_over = &is_over;
         let writers =
             clients.map(|mut client| scope.spawn(move || write(&mut client, load, is_over)));
-        writers.map(|writer| writer.join().expect("it writes")).into_iter().max()
+        writers.map(|writer| writer.join().expect("no panic")).into_iter().max()
     });
     let sync_count = metric(&program, syncs) - before.0;
     let record_count = metric(&program, records) - before.1;

@@ -8,7 +8,7 @@ use gridkv_tests::seed;
 fn three_rounds(arguments: Vec<String>) -> Result<Summary, String> {
     let seed = seed(0x7177);
     say(&format!("SEED={seed:#x}"));
-    let parent = tempfile::tempdir().expect("a directory for files");
+    let parent = tempfile::tempdir().expect("a temporary directory");
     let options = Options {
         round_count: 3,
         seed,

@@ -15,3 +15,28 @@ mod offline;
 mod persistence;
 mod segments;
 mod snapshots;
+
+use gridkv::Builder;
+use gridkv_core::resp::Value;
+use gridkv_tests::node::{Node, Shape, builder};
+use gridkv_tests::slow::Control;
+
+/// Opens a node whose disk is driven by the returned control.
+fn open_slow(builder: Builder) -> (Node, Control) {
+    let control = Control::default();
+    (Node::open(control.install(builder)), control)
+}
+
+fn start_slow(shape: Shape) -> (Node, Control) {
+    open_slow(builder(shape))
+}
+
+/// Waits until every core has finished all earlier work and sent its replies.
+fn wait_for_replies(node: &Node) {
+    let mut clients = [(); 4].map(|()| node.connect());
+    for _ in 0..3 {
+        for client in &mut clients {
+            assert_eq!(client.ask("PING"), Value::Simple(b"PONG".to_vec()));
+        }
+    }
+}

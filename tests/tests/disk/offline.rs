@@ -8,7 +8,7 @@ use gridkv_tests::program::{Ended, Program, command, run};
 
 /// Starts a disk-backed node in `data`.
 fn start(data: &Path, arguments: &[&str]) -> Program {
-    let data = data.to_str().expect("a path that is a text");
+    let data = data.to_str().expect("the path is UTF-8");
     let mut all = vec!["--storage", "file", "--data", data, "--segment", "1MiB", "--cores", "1"];
     all.extend(arguments);
     Program::start(&all)
@@ -25,7 +25,7 @@ fn fill(data: &Path) {
 }
 
 fn check(data: &Path, arguments: &[&str]) -> Ended {
-    let mut check = command(&["check", "--data", data.to_str().expect("a path that is a text")]);
+    let mut check = command(&["check", "--data", data.to_str().expect("the path is UTF-8")]);
     check.args(arguments);
     run(check)
 }
@@ -33,11 +33,11 @@ fn check(data: &Path, arguments: &[&str]) -> Ended {
 /// Flips a bit in the record of `key`, in the first file that contains it.
 fn damage(data: &Path, key: &str) {
     for path in log_files(data) {
-        let mut bytes = std::fs::read(&path).expect("it can be read");
+        let mut bytes = std::fs::read(&path).expect("the file is readable");
         let found = bytes.windows(key.len()).position(|window| window == key.as_bytes());
         if let Some(at) = found {
             bytes[at] ^= 1;
-            return std::fs::write(&path, bytes).expect("it can be written");
+            return std::fs::write(&path, bytes).expect("the file is writable");
         }
     }
     panic!("{key} is in none of the files");
@@ -45,8 +45,8 @@ fn damage(data: &Path, key: &str) {
 
 #[test]
 fn check_distinguishes_intact_and_damaged_directories() {
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("data");
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
     fill(&data);
     let sound = check(&data, &[]);
     assert_eq!(sound.status.code(), Some(0), "{sound:?}");
@@ -62,10 +62,7 @@ fn check_distinguishes_intact_and_damaged_directories() {
     assert_eq!(damaged.status.code(), Some(1), "{damaged:?}");
     let mut places = damaged.out.lines().filter(|it| it.contains("damage in "));
     let line = places.next().unwrap();
-    assert!(
-        line.contains("segment ") && line.contains("offset ") && line.contains(".log"),
-        "{line}"
-    );
+    assert!(["segment ", "offset ", ".log"].iter().all(|part| line.contains(part)), "{line}");
     assert!(damaged.out.contains("DAMAGED: 1 locations"), "{damaged:?}");
     let json = check(&data, &["--json"]);
     assert_eq!(json.status.code(), Some(1));
@@ -75,8 +72,8 @@ fn check_distinguishes_intact_and_damaged_directories() {
 
 #[test]
 fn check_explains_an_unreadable_directory() {
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("data");
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
     let refused = |data: &Path| {
         let ended = check(data, &[]);
         assert_eq!(ended.status.code(), Some(2), "{ended:?}");
@@ -85,10 +82,10 @@ fn check_explains_an_unreadable_directory() {
     };
     assert!(refused(&data).contains("is not a GridKV directory"));
     let program = start(&data, &[]);
-    let said = refused(&data);
-    assert!(said.contains(&format!("in use by process {}", program.id())), "{said}");
+    let error = refused(&data);
+    assert!(error.contains(&format!("in use by process {}", program.id())), "{error}");
 
-    let other = place.path().join("lsm");
+    let other = root.path().join("lsm");
     let mut program = Program::start(&["--storage", "lsm", "--data", other.to_str().unwrap()]);
     assert_eq!(program.connect().ask("SET key value"), ok());
     assert!(program.terminate().success());
@@ -98,8 +95,8 @@ fn check_explains_an_unreadable_directory() {
 /// The CLI checks and restores a snapshot of a running node.
 #[test]
 fn live_snapshot_is_checked_and_restored() {
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("data");
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
     let mut program = start(&data, &["--shards", "3", "--password", "secret"]);
     let mut client = program.connect();
     assert_eq!(client.ask("AUTH secret"), ok());
@@ -122,7 +119,7 @@ fn live_snapshot_is_checked_and_restored() {
 
     // The snapshot can be checked while the node is running.
     assert_eq!(check(&path, &[]).status.code(), Some(0));
-    let (from, to) = (path.to_str().unwrap(), place.path().join("restored"));
+    let (from, to) = (path.to_str().unwrap(), root.path().join("restored"));
     let restore = || {
         let to = to.to_str().unwrap();
         run(command(&["restore", "--from", from, "--data", to, "--shards", "2"]))
@@ -147,8 +144,8 @@ fn live_snapshot_is_checked_and_restored() {
 
 #[test]
 fn restore_that_fails_leaves_no_directory() {
-    let place = tempfile::tempdir().unwrap();
-    let (from, to) = (place.path().join("nothing"), place.path().join("restored"));
+    let root = tempfile::tempdir().unwrap();
+    let (from, to) = (root.path().join("nothing"), root.path().join("restored"));
     let restore = |from: &Path, more: &[&str]| {
         let mut restore = command(&["restore", "--from", from.to_str().unwrap()]);
         restore.args(["--data", to.to_str().unwrap()]).args(more);
@@ -159,7 +156,7 @@ fn restore_that_fails_leaves_no_directory() {
         ended.err
     };
     assert!(restore(&from, &[]).contains("is not a snapshot"));
-    let data = place.path().join("data");
+    let data = root.path().join("data");
     let mut program = start(&data, &[]);
     assert_eq!(program.connect().ask("SET key value"), ok());
     assert_eq!(program.connect().ask("SAVE"), ok());
@@ -179,8 +176,8 @@ fn restore_that_fails_leaves_no_directory() {
 
 #[test]
 fn identity_is_made_once_shown_and_certified() {
-    let place = tempfile::tempdir().unwrap();
-    let (data, cluster_key) = (place.path().join("data"), place.path().join("cluster.key"));
+    let root = tempfile::tempdir().unwrap();
+    let (data, cluster_key) = (root.path().join("data"), root.path().join("cluster.key"));
     let (data, cluster_key) = (data.to_str().unwrap(), cluster_key.to_str().unwrap());
     let keygen = |arguments: &[&str], status: i32| {
         let mut keygen = command(&["keygen"]);

@@ -3,8 +3,9 @@
 use gridkv_tests::client::{ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::page;
-use gridkv_tests::slow::Control;
 use gridkv_tests::until;
+
+use crate::open_slow;
 
 /// Returns the value of a field in `INFO` output or on the metrics page.
 fn metric(report: &str, name: &str) -> f64 {
@@ -17,9 +18,7 @@ fn metric(report: &str, name: &str) -> f64 {
 /// A node whose WAL has failed is not ready, and reports why.
 #[test]
 fn failed_log_makes_the_node_unready() {
-    let control = Control::default();
-    let node = with(control.install(builder(SHAPES[1])), "admin", "127.0.0.1:0");
-    let node = Node::open(node);
+    let (node, control) = open_slow(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
     let admin = node.engine.admin_address().unwrap();
     assert_eq!(page(admin, "/readyz"), (200, "ready\n".to_owned()));
     control.hold_commits();
@@ -27,9 +26,9 @@ fn failed_log_makes_the_node_unready() {
     client.send(&["SET", "key", "value"]);
     until("the write is applied", || control.applied_count() > 0);
     control.fail_log();
-    until("it is not ready", || page(admin, "/readyz").0 == 503);
-    let (_, said) = page(admin, "/readyz");
-    assert!(said.contains("has failed") && said.contains("reject writes"), "{said}");
+    until("the node is unready", || page(admin, "/readyz").0 == 503);
+    let (_, body) = page(admin, "/readyz");
+    assert!(body.contains("has failed") && body.contains("reject writes"), "{body}");
     assert_eq!(page(admin, "/healthz").0, 200, "it serves reads");
     assert_eq!(node.engine.shutdown(), Ok(()));
 }
@@ -38,9 +37,7 @@ fn failed_log_makes_the_node_unready() {
 /// probe.
 #[test]
 fn node_with_full_disk_is_ready_for_reads() {
-    let control = Control::default();
-    let node = with(control.install(builder(SHAPES[1])), "admin", "127.0.0.1:0");
-    let node = Node::open(node);
+    let (node, control) = open_slow(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
     let admin = node.engine.admin_address().unwrap();
     assert_eq!(page(admin, "/readyz/writes"), (200, "ready\n".to_owned()));
     control.fill_disk();
@@ -51,7 +48,6 @@ fn node_with_full_disk_is_ready_for_reads() {
     node.stop();
 }
 
-/// The WAL metrics appear in `INFO` and on the metrics page.
 #[test]
 fn wal_metrics_are_in_info_and_prometheus() {
     let data = tempfile::tempdir().unwrap();

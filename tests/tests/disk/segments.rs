@@ -5,25 +5,22 @@ use gridkv_tests::client::{ok, text};
 use gridkv_tests::node::{Node, SHAPES, any_port, builder};
 use gridkv_tests::program::{Program, command, run};
 
-/// Sizes that are not allowed.
 const REFUSED: [&str; 5] = ["128MiB", "256MiB", "4GiB", "512KiB", "3MiB"];
-
-/// The expected error message.
 const ALLOWED: &str = "expected 1MiB, 2MiB, 4MiB, 8MiB, 16MiB, 32MiB or 64MiB";
 
 /// The server rejects segment sizes that the format cannot represent.
 #[test]
 fn server_rejects_oversized_segments() {
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("data");
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
     let to = data.to_str().unwrap();
     for size in REFUSED {
         let arguments = ["--storage", "file", "--data", to, "--segment", size];
         let ended = run(command(&arguments));
         assert_ne!(ended.status.code(), Some(0), "{ended:?}");
-        let said: Vec<&str> = ended.err.lines().collect();
-        assert_eq!(said.len(), 1, "{ended:?}");
-        assert!(said[0].contains(size) && said[0].contains(ALLOWED), "{ended:?}");
+        let error: Vec<&str> = ended.err.lines().collect();
+        assert_eq!(error.len(), 1, "{ended:?}");
+        assert!(error[0].contains(size) && error[0].contains(ALLOWED), "{ended:?}");
         assert!(!data.exists(), "nothing is left behind");
     }
     let help = run(command(&["--help"])).out;
@@ -33,8 +30,8 @@ fn server_rejects_oversized_segments() {
 /// `restore` also rejects them, and accepts the largest allowed size.
 #[test]
 fn restore_refuses_oversized_segments() {
-    let place = tempfile::tempdir().unwrap();
-    let (data, to) = (place.path().join("data"), place.path().join("restored"));
+    let root = tempfile::tempdir().unwrap();
+    let (data, to) = (root.path().join("data"), root.path().join("restored"));
     let (data, to) = (data.to_str().unwrap(), to.to_str().unwrap());
     let mut program = Program::start(&["--storage", "file", "--data", data, "--segment", "1MiB"]);
     assert_eq!(program.connect().ask("SET key value"), ok());
@@ -61,24 +58,27 @@ fn library_rejects_invalid_segment_sizes() {
     for size in REFUSED {
         let refused = builder(SHAPES[0]).set("segment", size).unwrap_err();
         assert!(matches!(refused, ConfigError::Invalid { .. }), "{refused}");
-        let said = refused.to_string();
-        assert!(said.contains(size) && said.contains(ALLOWED) && said.lines().count() == 1);
+        let error = refused.to_string();
+        assert!(error.contains(size) && error.contains(ALLOWED) && error.lines().count() == 1);
     }
-    let place = tempfile::tempdir().unwrap();
+    let root = tempfile::tempdir().unwrap();
     for bytes in [128 << 20, 256 << 20, u32::MAX, 0] {
-        let data = place.path().join("data");
+        let data = root.path().join("data");
         let mut config = Config::default();
         config.segment = bytes;
         config.listen = vec![any_port().into()];
         let opened = gridkv::Engine::builder().config(config).storage("file").data(&data).open();
         let refused: OpenError = opened.unwrap_err();
-        let said = refused.to_string();
-        assert!(said.contains("65536 to 67108864") && said.contains(&bytes.to_string()), "{said}");
-        assert_eq!(said.lines().count(), 1, "{said}");
+        let error = refused.to_string();
+        assert!(
+            error.contains("65536 to 67108864") && error.contains(&bytes.to_string()),
+            "{error}"
+        );
+        assert_eq!(error.lines().count(), 1, "{error}");
         assert!(!data.join("MANIFEST").exists());
     }
     // The largest allowed size works.
-    let data = place.path().join("largest");
+    let data = root.path().join("largest");
     let opened = builder(SHAPES[0]).set("segment", "64MiB").unwrap().storage("file").data(data);
     let node = Node::open(opened);
     assert_eq!(node.connect().ask("SET key value"), ok());

@@ -19,32 +19,28 @@ fn counter(writer: usize, index: usize) -> String {
     format!("counter:{writer}:{index}")
 }
 
-/// Increments the counters until `is_over` is set. Each write starts after the previous one was
-/// acknowledged.
+/// Increments the counters until stopped. Each write waits for the previous acknowledgement.
 fn count_up(store: &Blocking, writer: usize, is_over: &AtomicBool) {
     while !is_over.load(Ordering::Relaxed) {
         for index in 0..COUNTER_COUNT {
-            store.increment(counter(writer, index), 1).expect("it counts");
+            store.increment(counter(writer, index), 1).expect("the increment succeeds");
         }
     }
 }
 
 fn counters(store: &Blocking, writer: usize) -> Vec<i64> {
     let value = |index| {
-        let value = store.get(counter(writer, index)).expect("it is read");
-        value.map_or(0, |it| {
-            String::from_utf8(it).ok().and_then(|it| it.parse().ok()).expect("a number")
-        })
+        let value = store.get(counter(writer, index)).expect("the read succeeds");
+        value.map_or(0, |bytes| String::from_utf8_lossy(&bytes).parse().expect("an integer"))
     };
     (0..COUNTER_COUNT).map(value).collect()
 }
 
-/// A snapshot taken during writes reflects a single point in time.
 #[test]
 fn snapshot_during_writes_is_point_in_time() {
     for (shape, restored_shards) in [(SHAPES[0], 3), (SHAPES[2], 1), (SHAPES[2], 5)] {
-        let place = tempfile::tempdir().unwrap();
-        let node = Node::open(on_disk(shape, &place.path().join("data")));
+        let root = tempfile::tempdir().unwrap();
+        let node = Node::open(on_disk(shape, &root.path().join("data")));
         let store = node.engine.handle().blocking();
         for number in 0..500 {
             store.set(format!("steady:{number}"), format!("value {number}")).unwrap();
@@ -70,7 +66,7 @@ fn snapshot_during_writes_is_point_in_time() {
         let after = [counters(&store, 0), counters(&store, 1)];
         node.stop();
 
-        let data = place.path().join("restored");
+        let data = root.path().join("restored");
         let key_count = restore(&info.path, &data, restored_shards);
         assert_eq!(key_count, 500 + 2 * COUNTER_COUNT as u64);
         let node = Node::open(reopened(2, &data).shards(restored_shards));
@@ -98,11 +94,10 @@ fn snapshot_during_writes_is_point_in_time() {
     }
 }
 
-/// WAL compaction does not modify an existing snapshot.
 #[test]
 fn snapshot_is_unchanged_by_compaction() {
-    let place = tempfile::tempdir().unwrap();
-    let node = Node::open(on_disk(SHAPES[0], &place.path().join("data")));
+    let root = tempfile::tempdir().unwrap();
+    let node = Node::open(on_disk(SHAPES[0], &root.path().join("data")));
     let store = node.engine.handle().blocking();
     for number in 0..100 {
         store.set(format!("key:{number}"), format!("old {number}")).unwrap();
@@ -117,7 +112,7 @@ fn snapshot_is_unchanged_by_compaction() {
         compacted() > 0 || store.log_stats().unwrap().unwrap().written_bytes > 100 << 20
     });
     node.stop();
-    let data = place.path().join("restored");
+    let data = root.path().join("restored");
     assert_eq!(restore(&info.path, &data, 2), 100);
     let node = Node::open(reopened(1, &data));
     let store = node.engine.handle().blocking();
@@ -138,8 +133,8 @@ fn info(client: &mut gridkv_tests::client::Client, name: &str) -> String {
 
 #[test]
 fn bgsave_save_lastsave_and_info_report_snapshots() {
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("data");
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
     let node = Node::open(on_disk(SHAPES[2], &data));
     let mut client = node.connect();
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
@@ -154,7 +149,7 @@ fn bgsave_save_lastsave_and_info_report_snapshots() {
     assert_eq!(info(&mut client, "rdb_saves"), "0");
 
     assert_eq!(client.ask("BGSAVE"), Value::Simple(b"Background saving started".to_vec()));
-    until("it is done", || info(&mut client, "rdb_bgsave_in_progress") == "0");
+    until("the snapshot completes", || info(&mut client, "rdb_bgsave_in_progress") == "0");
     assert_eq!(info(&mut client, "rdb_last_bgsave_status"), "ok");
     assert_eq!(info(&mut client, "rdb_changes_since_last_save"), "0");
     assert_eq!(info(&mut client, "rdb_saves"), "1");
@@ -168,18 +163,15 @@ fn bgsave_save_lastsave_and_info_report_snapshots() {
         let _ = client.reply();
         text(&client.reply()) == "ERR Background save already in progress"
     });
-    until("it is done", || info(&mut client, "rdb_bgsave_in_progress") == "0");
+    until("the snapshot completes", || info(&mut client, "rdb_bgsave_in_progress") == "0");
 
     let path = data.join("snapshots").join("by-name");
     assert_eq!(client.ask("GRIDKV SNAPSHOT by-name"), bulk(path.to_str().unwrap()));
     let refused = client.ask("GRIDKV SNAPSHOT by-name");
     assert!(text(&refused).contains("already exists: choose another name"), "{refused:?}");
     assert_eq!(info(&mut client, "rdb_last_bgsave_status"), "err");
-    let refused = client.ask("GRIDKV SNAPSHOT ../elsewhere");
-    assert!(
-        text(&refused).starts_with("ERR a snapshot name may contain only letters"),
-        "{refused:?}"
-    );
+    let reply = text(&client.ask("GRIDKV SNAPSHOT ../elsewhere"));
+    assert!(reply.starts_with("ERR a snapshot name may contain only letters"), "{reply}");
     assert_eq!(client.ask("SAVE"), ok());
     assert_eq!(info(&mut client, "rdb_last_bgsave_status"), "ok");
     node.stop();
@@ -191,8 +183,8 @@ fn memory_store_rejects_snapshots_with_a_reason() {
     let mut client = node.connect();
     for command in ["BGSAVE", "SAVE", "GRIDKV SNAPSHOT"] {
         let refused = client.ask(command);
-        let said = text(&refused);
-        assert!(said.starts_with("ERR snapshots require on-disk storage"), "{said}");
+        let error = text(&refused);
+        assert!(error.starts_with("ERR snapshots require on-disk storage"), "{error}");
     }
     let store = node.engine.handle().blocking();
     let refused = store.snapshot(None).unwrap_err();
@@ -218,7 +210,7 @@ fn overwrite(store: &Blocking, acknowledged: &[AtomicU64], is_over: &AtomicBool)
             if is_over.load(Ordering::Relaxed) {
                 return;
             }
-            store.set(overwritten(index), format!("{round} {filler}")).expect("it is written");
+            store.set(overwritten(index), format!("{round} {filler}")).expect("write succeeds");
             rounds.store(round, Ordering::SeqCst);
         }
     }
@@ -227,7 +219,7 @@ fn overwrite(store: &Blocking, acknowledged: &[AtomicU64], is_over: &AtomicBool)
 /// Restores a snapshot with the CLI, and checks that each key has at least the round that was
 /// acknowledged before the snapshot was requested.
 fn assert_restored(snapshot: &Path, data: &Path, acknowledged: &[u64]) {
-    let text = |path: &Path| path.to_str().expect("a path that is a text").to_owned();
+    let text = |path: &Path| path.to_str().expect("the path is UTF-8").to_owned();
     let (from, to) = (text(snapshot), text(data));
     let restored = run(command(&["restore", "--from", &from, "--data", &to]));
     assert_eq!(restored.status.code(), Some(0), "{restored:?}");
@@ -235,7 +227,7 @@ fn assert_restored(snapshot: &Path, data: &Path, acknowledged: &[u64]) {
     let node = Node::open(reopened(2, data));
     let store = node.engine.handle().blocking();
     for (index, rounds) in acknowledged.iter().enumerate() {
-        let value = store.get(overwritten(index)).expect("it is read");
+        let value = store.get(overwritten(index)).expect("the read succeeds");
         let value = String::from_utf8(value.expect("it was acknowledged")).expect("a text");
         let round = value.split(' ').next().and_then(|round| round.parse::<u64>().ok());
         let found = round.expect("a round");
@@ -249,8 +241,8 @@ fn assert_restored(snapshot: &Path, data: &Path, acknowledged: &[u64]) {
 #[test]
 fn snapshots_during_segment_removal_keep_acknowledged_writes() {
     const SNAPSHOTS: u64 = 20;
-    let place = tempfile::tempdir().unwrap();
-    let node = Node::open(on_disk(SHAPES[2], &place.path().join("data")));
+    let root = tempfile::tempdir().unwrap();
+    let node = Node::open(on_disk(SHAPES[2], &root.path().join("data")));
     let store = node.engine.handle().blocking();
     let acknowledged: Vec<AtomicU64> = (0..OVERWRITTEN).map(|_| AtomicU64::new(0)).collect();
     let is_over = AtomicBool::new(false);
@@ -260,8 +252,7 @@ fn snapshots_during_segment_removal_keep_acknowledged_writes() {
         let (rounds, is_over) = (&acknowledged, &is_over);
         scope.spawn(move || overwrite(&writer, rounds, is_over));
         let take = |number: u64| {
-            // Vary the delay, so that snapshots occur at different points of a segment's life
-            // cycle.
+            // Vary the delay, to hit different points of a segment's life cycle.
             let before = written();
             for step in 1..=number {
                 until("files are emptied", || written() > before + (step << 19));
@@ -280,14 +271,14 @@ fn snapshots_during_segment_removal_keep_acknowledged_writes() {
     for number in [SNAPSHOTS / 2, SNAPSHOTS - 1] {
         let (taken, known) = &taken[number as usize];
         let path = &taken.as_ref().unwrap().path;
-        assert_restored(path, &place.path().join(format!("restored-{number}")), known);
+        assert_restored(path, &root.path().join(format!("restored-{number}")), known);
     }
 }
 
 #[test]
 fn scheduled_snapshots_are_taken_and_pruned() {
-    let place = tempfile::tempdir().unwrap();
-    let data = place.path().join("data");
+    let root = tempfile::tempdir().unwrap();
+    let data = root.path().join("data");
     let scheduled =
         with(with(on_disk(SHAPES[1], &data), "snapshot_every", "50ms"), "snapshot_keep", "3");
     let node = Node::open(scheduled);
@@ -301,11 +292,11 @@ fn scheduled_snapshots_are_taken_and_pruned() {
     until("no other is in progress", || {
         node.engine.handle().blocking().snapshot(Some("mine")).is_ok()
     });
-    until("one is taken", || names().len() > 1);
+    until("a scheduled snapshot exists", || names().len() > 1);
     let first = names()[0].clone();
     assert!(first.starts_with("auto-"), "{first}");
     until("the first snapshot is removed", || !names().contains(&first));
-    until("there are as many as may be", || names().len() == 4);
+    until("the retention limit is reached", || names().len() == 4);
     assert!(names().contains(&"mine".to_owned()));
     node.stop();
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use futures_lite::future::{block_on, poll_once, zip};
+use futures_lite::future::{block_on, pending, poll_once, zip};
 use gridkv::{Error, Eviction, Expiry, RemovalCause, SetOptions};
 use gridkv_tests::node::{Node, SHAPES, builder};
 
@@ -15,11 +15,8 @@ fn one_caller_loads_while_others_wait() {
     // After this read, lookups of the key complete immediately, so one poll takes a caller to its
     // load.
     assert_eq!(store.blocking().get("key"), Ok(None));
-    let mut dropped = Box::pin(store.get_or_try_insert_with::<Error>(
-        "key",
-        Expiry::Never,
-        std::future::pending(),
-    ));
+    let mut dropped =
+        Box::pin(store.get_or_try_insert_with::<Error>("key", Expiry::Never, pending()));
     let call = |value: Result<&'static str, Error>| {
         Box::pin(store.get_or_try_insert_with("key", Expiry::Never, async { value.map(Vec::from) }))
     };
@@ -32,10 +29,8 @@ fn one_caller_loads_while_others_wait() {
     assert_eq!(both, (Ok(b"loaded".to_vec()), Ok(b"loaded".to_vec())));
     let store = store.blocking();
     let overtaken = || store.set("other", "newer").map(|()| b"older".to_vec());
-    assert_eq!(
-        store.get_or_try_insert_with("other", Expiry::Never, overtaken),
-        Ok(b"newer".to_vec())
-    );
+    let value = store.get_or_try_insert_with("other", Expiry::Never, overtaken);
+    assert_eq!(value, Ok(b"newer".to_vec()));
     node.stop();
 }
 
@@ -63,13 +58,13 @@ fn listener_is_notified_of_each_eviction() {
 #[test]
 fn listener_is_notified_of_expiry_after_restart() {
     for storage in ["memory", "file", "lsm"] {
-        let (directory, (sender, removals)) = (tempfile::tempdir().unwrap(), channel());
+        let directory = tempfile::tempdir().unwrap();
+        let (sender, removals) = channel();
         let open = || {
             let sender = sender.clone();
             let listener = move |key: &[u8], cause| sender.send((key.to_vec(), cause)).unwrap();
-            Node::open(
-                builder(SHAPES[0]).storage(storage).data(directory.path()).on_removal(listener),
-            )
+            let builder = builder(SHAPES[0]).storage(storage).data(directory.path());
+            Node::open(builder.on_removal(listener))
         };
         let mut node = open();
         let options = SetOptions::default().with_expiry(Expiry::After(Duration::from_secs(1)));

@@ -33,17 +33,15 @@ fn follower_mirrors_the_store() {
         let mut changes = store.changes().unwrap();
         let follower = std::thread::spawn(move || {
             let mut mirror = Mirror::default();
-            block_on(async {
-                while let Some(change) = changes.next().await {
-                    mirror.take(change);
-                }
-            });
+            while let Some(change) = block_on(changes.next()) {
+                mirror.take(change);
+            }
             mirror
         });
-        let writers: Vec<_> = (0..3_u64)
-            .map(|seed| {
+        std::thread::scope(|scope| {
+            for seed in 0..3 {
                 let (store, mut client) = (store.blocking(), node.connect());
-                std::thread::spawn(move || {
+                scope.spawn(move || {
                     let mut rng = fastrand::Rng::with_seed(seed);
                     for number in 0..3_000 {
                         let (key, value) = (rng.u8(..100).to_string(), number.to_string());
@@ -54,10 +52,9 @@ fn follower_mirrors_the_store() {
                             _ => assert_eq!(store.set(&key, value), Ok(())),
                         }
                     }
-                })
-            })
-            .collect();
-        writers.into_iter().for_each(|writer| writer.join().unwrap());
+                });
+            }
+        });
         let keys: Vec<Vec<u8>> = store.blocking().keys().unwrap().map(Result::unwrap).collect();
         let values = store.blocking().get_many(&keys).unwrap();
         node.stop();
@@ -85,10 +82,7 @@ fn follower_resumes_and_learns_of_gaps() {
     let place: ChangeCursor = changes.cursor().to_string().parse().unwrap();
     assert_eq!(key_of(changes.next()), "b");
     let mut again = store.changes_since(&place).unwrap();
-    assert_eq!(
-        (key_of(again.next()), key_of(again.next())),
-        ("b".to_owned(), "other:c".to_owned())
-    );
+    assert_eq!([key_of(again.next()), key_of(again.next())], ["b", "other:c"]);
     let mut some = store.changes_since(&place).unwrap().prefix("other:");
     assert_eq!((key_of(some.next()), some.try_next()), ("other:c".to_owned(), None));
 
@@ -111,7 +105,7 @@ fn follower_resumes_and_learns_of_gaps() {
     let mut changes = engine.handle().blocking().changes_since(&place).unwrap();
     assert_eq!((changes.next(), changes.try_next()), (Some(Change::Lagged { shard: 0 }), None));
     engine.shutdown().unwrap();
-    assert_eq!(changes.next(), None, "it is over");
+    assert_eq!(changes.next(), None, "the stream ends at shutdown");
 }
 
 #[test]
@@ -126,7 +120,7 @@ fn durable_changes_are_shown_at_any_durability() {
         let options = SetOptions::default().with_expiry(expiry);
         store.set_with("key", "value", options).unwrap();
         let Some(Change::Set { version, expires_at: Some(_), .. }) = changes.next() else {
-            panic!("it was set")
+            panic!("expected a set with an expiry")
         };
         assert_eq!(store.get_versioned("key").unwrap().map(|it| it.version), Some(version));
         assert_eq!(store.take("key"), Ok(Some(b"value".to_vec())));
@@ -146,10 +140,8 @@ fn running_tasks_writes_reach_followers() {
         local.stopping().await;
         Ok::<_, Error>(())
     });
-    let seen = block_on(async {
-        drop(task.await);
-        StreamExt::next(&mut changes).await
-    });
+    drop(block_on(task));
+    let seen = block_on(StreamExt::next(&mut changes));
     assert!(matches!(seen, Some(Change::Set { .. })));
     engine.shutdown().unwrap();
 }

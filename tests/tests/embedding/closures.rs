@@ -90,8 +90,8 @@ fn values_are_aligned_and_large_ones_not_copied() {
         for (key_len, len) in
             (0..140).flat_map(|it| [0, 1, 64, 511, 512, 700, 9_001].map(|len| (it, len)))
         {
-            let (key, value) =
-                (vec![b'k'; key_len], (0..=250).cycle().take(len).collect::<Vec<u8>>());
+            let key = vec![b'k'; key_len];
+            let value: Vec<u8> = (0..=250).cycle().take(len).collect();
             shard.set(&key, &value)?;
             let stored = shard.get(&key)?.unwrap().as_ptr();
             let aligned = shard.get_aligned(&key)?.unwrap();

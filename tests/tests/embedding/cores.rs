@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::channel;
+use std::task::Poll;
 
 use gridkv::{Error, Outcome};
 use gridkv_core::resp::Value;
@@ -11,6 +12,8 @@ use gridkv_tests::client::{Client, bulk, encode, ok, text};
 use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::until;
+
+use crate::clients_per_core;
 
 /// Connects clients sequentially, so that each core gets the same number.
 fn evenly_spread(node: &Node, count: usize) -> Vec<Client> {
@@ -120,10 +123,7 @@ fn msetnx_sets_all_keys_or_none() {
         let winners: Vec<usize> = (0..WRITERS).filter(|writer| wins[*writer]).collect();
         assert!(winners.len() <= 1, "round {round}: {winners:?}");
         let get: Vec<String> = std::iter::once("MGET".to_owned()).chain(keys.clone()).collect();
-        let expected = match winners.first() {
-            Some(winner) => bulk(format!("{round}:{winner}")),
-            None => Value::Null,
-        };
+        let expected = winners.first().map_or(Value::Null, |it| bulk(format!("{round}:{it}")));
         assert_eq!(reader.call(&get), Value::Array(vec![expected; keys.len()]), "round {round}");
         win_count += winners.len();
         let delete: Vec<String> = std::iter::once("DEL".to_owned()).chain(keys.clone()).collect();
@@ -136,27 +136,24 @@ fn msetnx_sets_all_keys_or_none() {
 #[test]
 fn counters_on_all_cores_lose_no_increment() {
     const CLIENTS: usize = 6;
-    const EACH: usize = 300;
+    const INCREMENTS: usize = 300;
     let node = Node::start(SHAPES[2]);
     let keys = node.key_of_each_shard();
-    let threads: Vec<_> = (0..CLIENTS)
-        .map(|_| {
-            let mut client = node.connect();
-            let keys = keys.clone();
-            std::thread::spawn(move || {
-                for _ in 0..EACH {
+    std::thread::scope(|scope| {
+        for _ in 0..CLIENTS {
+            let (mut client, keys) = (node.connect(), &keys);
+            scope.spawn(move || {
+                for _ in 0..INCREMENTS {
                     keys.iter().for_each(|key| client.send(&["INCR", key]));
                 }
-                let replies = EACH * keys.len();
                 let is_number = |_: usize| matches!(client.reply(), Value::Integer(_));
-                assert!((0..replies).all(is_number));
-            })
-        })
-        .collect();
-    threads.into_iter().for_each(|thread| thread.join().unwrap());
+                assert!((0..INCREMENTS * keys.len()).all(is_number));
+            });
+        }
+    });
     let mut client = node.connect();
     for key in &keys {
-        assert_eq!(client.call(&["GET", key]), bulk((CLIENTS * EACH).to_string()));
+        assert_eq!(client.call(&["GET", key]), bulk((CLIENTS * INCREMENTS).to_string()));
     }
     node.stop();
 }
@@ -165,12 +162,7 @@ fn counters_on_all_cores_lose_no_increment() {
 fn clients_are_spread_over_the_cores_evenly() {
     let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
     let clients: Vec<Client> = (0..100).map(|_| node.connect()).collect();
-    let admin = node.engine.admin_address().unwrap();
-    let counts = || -> Vec<usize> {
-        let (_, page) = gridkv_tests::program::page(admin, "/metrics?per_core=1");
-        let lines = page.lines().filter(|line| line.starts_with("gridkv_core_clients{"));
-        lines.map(|line| line.split(' ').nth(1).unwrap().parse().unwrap()).collect()
-    };
+    let counts = || clients_per_core(&node);
     until("all clients are served", || counts().iter().sum::<usize>() == 100);
     let core_count = node.engine.core_count();
     for count in counts() {
@@ -183,11 +175,9 @@ fn clients_are_spread_over_the_cores_evenly() {
 
 /// Makes the core that owns `key` panic.
 fn panic_on(node: &Node, key: &str) {
-    let store = node.engine.handle().blocking();
-    let result = store.set(key, POISON);
-    assert_eq!(result, Err(Error::Interrupted));
+    assert_eq!(node.engine.handle().blocking().set(key, POISON), Err(Error::Interrupted));
     assert_eq!(Error::Interrupted.outcome(), Outcome::Unknown);
-    until("the core's end is known", || !node.engine.handle().stopped_cores().is_empty());
+    until("the core has stopped", || !node.engine.handle().stopped_cores().is_empty());
 }
 
 #[test]
@@ -236,7 +226,7 @@ fn panic_stops_only_its_own_core() {
     let (status, page) =
         gridkv_tests::program::page(node.engine.admin_address().unwrap(), "/healthz");
     assert_eq!((status, page.as_str()), (503, "stopped cores: [1]\n"));
-    assert!(node.engine.shutdown().is_err(), "a core has panicked, and that is said");
+    assert!(node.engine.shutdown().is_err(), "shutdown reports the panic");
 }
 
 /// Clients of a dead core do not count towards the connection limit.
@@ -314,7 +304,7 @@ fn requests_to_a_stopping_core_are_answered() {
         }
         // Transactions that were lost with the stopped core must not leave locks on the other core.
         assert_eq!(node.connect().call(&["SET", &alive, "after"]), ok());
-        until("every caller has heard", || failed_count.load(Ordering::Acquire) == 8);
+        until("every caller has failed", || failed_count.load(Ordering::Acquire) == 8);
         is_over.store(true, Ordering::Release);
         callers.into_iter().for_each(|thread| thread.join().unwrap());
         assert!(node.engine.shutdown().is_err(), "round {round}");
@@ -323,22 +313,15 @@ fn requests_to_a_stopping_core_are_answered() {
 
 /// Polls all futures concurrently until all have completed.
 async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
-    let mut waiting: Vec<_> = futures.map(Box::pin).map(Some).collect();
+    let mut waiting: Vec<_> = futures.map(Box::pin).collect();
     let mut results = Vec::new();
     std::future::poll_fn(|context| {
-        for slot in &mut waiting {
-            if let Some(future) = slot
-                && let std::task::Poll::Ready(result) = future.as_mut().poll(context)
-            {
-                results.push(result);
-                *slot = None;
-            }
-        }
-        if waiting.iter().all(Option::is_none) {
-            std::task::Poll::Ready(())
-        } else {
-            std::task::Poll::Pending
-        }
+        waiting.retain_mut(|future| {
+            let Poll::Ready(result) = future.as_mut().poll(context) else { return true };
+            results.push(result);
+            false
+        });
+        if waiting.is_empty() { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
     results
@@ -362,17 +345,13 @@ fn slow_core_delays_only_its_callers() {
     let (blocked, is_blocked) = channel();
     let key = far.clone();
     let blocker = std::thread::spawn(move || {
-        store.run_on(key, move |_| {
-            blocked.send(()).expect("the receiver is waiting");
-            // A closed channel also means "continue".
-            let _ = released.recv();
-        })
+        store.run_on(key, move |_| (blocked.send(()), released.recv())).map(drop)
     });
     is_blocked.recv().unwrap();
     // Only the clients of the unblocked core get replies.
     clients.iter_mut().for_each(|client| client.send(&["PING"]));
     let mut served = Vec::new();
-    until("two are answered", || {
+    until("two clients have a reply", || {
         served.extend(clients.extract_if(.., |client| !client.has_no_input()));
         served.len() == 2
     });
@@ -399,8 +378,7 @@ fn slow_core_delays_only_its_callers() {
 /// any threads that it spawned would inherit the pinning.
 #[test]
 fn cores_are_pinned_as_configured() {
-    let cpu_count =
-        || rustix::thread::sched_getaffinity(None).expect("a thread may ask for its own").count();
+    let cpu_count = || rustix::thread::sched_getaffinity(None).unwrap().count();
     let all = cpu_count();
     for (is_pinned, expected) in [(true, 1), (false, all)] {
         let node = Node::open(builder(SHAPES[1]).pinned(is_pinned));
@@ -417,10 +395,8 @@ fn cores_are_pinned_as_configured() {
 fn library_has_conservative_defaults() {
     let builder = || gridkv::Engine::builder().storage("memory");
     let engine = builder().open().unwrap();
-    assert_eq!(
-        (engine.core_count(), engine.listen_address(), engine.admin_address()),
-        (1, None, None)
-    );
+    assert_eq!(engine.core_count(), 1);
+    assert_eq!((engine.listen_address(), engine.admin_address()), (None, None));
     let allowed = || rustix::thread::sched_getaffinity(None).unwrap().count();
     assert_eq!(engine.handle().blocking().run_on("", move |_| allowed()), Ok(allowed()));
     let portable = builder().set("runtime", "portable").unwrap().open().unwrap();

@@ -25,7 +25,7 @@ fn open() -> Engine {
 async fn use_together(store: &Handle, key: &str) {
     assert_eq!(store.append(key, "one").await, Ok(3));
     assert_eq!(store.append(key, " more").await, Ok(8));
-    let found = store.get_versioned(key).await.expect("it is open").expect("it is there");
+    let found = store.get_versioned(key).await.ok().flatten().expect("the key exists");
     assert_eq!(store.append(key, "!").await, Ok(9));
     assert_eq!(store.compare_and_delete(key, found.version).await, Ok(false));
     let touched = store.get_and_expire(key, Expiry::After(Duration::from_secs(100))).await;
@@ -33,7 +33,7 @@ async fn use_together(store: &Handle, key: &str) {
     assert!(matches!(store.time_to_live(key).await, Ok(Some(Some(_)))));
     let both = store.get_many([key, "none"]).await;
     assert_eq!(both, Ok(vec![Some(b"one more!".to_vec()), None]));
-    let found = store.get_versioned(key).await.expect("it is open").expect("it is there");
+    let found = store.get_versioned(key).await.ok().flatten().expect("the key exists");
     assert_eq!(store.compare_and_delete(key, found.version).await, Ok(true));
     assert_eq!(store.take(key).await, Ok(None));
     assert_eq!((store.set(key, "last").await, store.sync().await), (Ok(()), Ok(())));
@@ -53,10 +53,10 @@ async fn use_all(store: Handle, prefix: &'static str) {
     assert_eq!(store.exists(key("a")).await, Ok(true));
     assert_eq!(store.time_to_live(key("a")).await, Ok(Some(None)));
     assert_eq!(store.expire(key("a"), Expiry::After(Duration::from_secs(100))).await, Ok(true));
-    let left = store.time_to_live(key("a")).await.expect("it is open");
+    let left = store.time_to_live(key("a")).await.expect("the engine is open");
     assert!(left.flatten().is_some_and(|left| left <= Duration::from_secs(100)));
 
-    let found = store.get_versioned(key("a")).await.expect("it is open").expect("it is there");
+    let found = store.get_versioned(key("a")).await.ok().flatten().expect("the key exists");
     let swapped = store.compare_and_set(key("a"), found.version, "swapped").await;
     assert!(matches!(swapped, Ok(SetOutcome::Written(version)) if version > found.version));
     let again = store.compare_and_set(key("a"), found.version, "lost").await;
@@ -71,7 +71,7 @@ async fn use_all(store: Handle, prefix: &'static str) {
     ] {
         let options =
             SetOptions::default().with_condition(condition.clone()).with_expiry(Expiry::Never);
-        let outcome = store.set_with(key("a"), "x", options).await.expect("it is open");
+        let outcome = store.set_with(key("a"), "x", options).await.expect("the engine is open");
         assert_eq!(matches!(outcome, SetOutcome::Written(_)), holds, "{condition:?}");
     }
     assert_eq!(store.increment(key("a"), 1).await, Err(Error::NotAnInteger));
@@ -230,22 +230,21 @@ fn call_respects_its_timeout() {
     let (began, begun) = std::sync::mpsc::channel();
     std::thread::scope(|scope| {
         let hold = move |_: &mut Shard| {
-            began.send(()).expect("it is waited for");
+            began.send(()).unwrap();
             released.recv()
         };
         let held = scope.spawn(|| store.run_on("key", hold));
-        begun.recv().expect("the core holds still");
+        begun.recv().unwrap();
         let (read, write) = (hurried.get("never read"), hurried.set("key", "second"));
         assert_eq!(read, Err(Error::TimedOut { outcome: Outcome::NotApplied }));
         assert_eq!(write, Err(Error::TimedOut { outcome: Outcome::Unknown }));
-        release.send(()).expect("the core waits for it");
-        assert_eq!(held.join().expect("it was lent a shard"), Ok(Ok(())));
+        release.send(()).unwrap();
+        assert_eq!(held.join().unwrap(), Ok(Ok(())));
     });
     // The core executes the timed-out write before any later operation.
     assert_eq!(store.take("key"), Ok(Some(b"second".to_vec())));
 }
 
-/// Every call after shutdown fails with `Error::Closed`.
 #[test]
 fn calls_after_shutdown_fail_clearly() {
     let engine = open();
@@ -262,7 +261,6 @@ fn calls_after_shutdown_fail_clearly() {
     assert_eq!(Error::Closed.outcome(), Outcome::NotApplied);
 }
 
-/// All calls that are in flight during shutdown return.
 #[test]
 fn shutdown_leaves_no_call_waiting() {
     for _ in 0..20 {
@@ -296,7 +294,7 @@ fn two_engines_in_one_process_are_independent() {
     assert_eq!(first.get("key"), Ok(Some(b"first".to_vec())));
     assert_eq!(second.get("key"), Ok(Some(b"second".to_vec())));
     assert_eq!(second.set("key", POISON), Err(Error::Interrupted));
-    until("the second has ended", || !other.handle().stopped_cores().is_empty());
+    until("the second engine has stopped", || !other.handle().stopped_cores().is_empty());
     assert_eq!(first.set("key", "still"), Ok(()));
     assert!(other.shutdown().is_err());
     assert_eq!(first.get("key"), Ok(Some(b"still".to_vec())));
@@ -344,7 +342,6 @@ fn full_store_refuses_or_evicts_as_configured() {
     assert_eq!(engine.shutdown(), Ok(()));
 }
 
-/// An engine that fails to open reports the reason and leaves nothing behind.
 #[test]
 fn failed_open_explains_and_leaves_nothing() {
     let error = Engine::builder().storage("tape").open().unwrap_err();
@@ -353,7 +350,7 @@ fn failed_open_explains_and_leaves_nothing() {
     let address = taken.local_addr().unwrap();
     let error = memory().listen(address).open().unwrap_err();
     assert!(matches!(error, OpenError::AddressInUse { option: "listen", .. }), "{error}");
-    until("the threads of what did not open are gone", || {
+    until("the admin threads have exited", || {
         let tasks = std::fs::read_dir("/proc/self/task").unwrap();
         let names =
             tasks.filter_map(|it| std::fs::read_to_string(it.ok()?.path().join("comm")).ok());
@@ -362,7 +359,6 @@ fn failed_open_explains_and_leaves_nothing() {
     });
 }
 
-/// A cache evicts entries that do not fit, and requires a memory limit.
 #[test]
 fn cache_evicts_and_needs_a_bound() {
     let error = Engine::builder().storage("cache").open().unwrap_err();

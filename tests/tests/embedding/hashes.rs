@@ -28,15 +28,13 @@ fn hashes_are_shared_with_clients_and_followers() {
 #[test]
 fn messages_pass_between_api_and_clients() {
     let node = Node::on_two_cores();
-    let (handle, mut client, mut subscriber) =
-        (node.engine.handle(), node.connect(), node.connect());
+    let handle = node.engine.handle();
+    let (mut client, mut subscriber) = (node.connect(), node.connect());
     let store = handle.blocking();
     let mut news = store.wait(handle.subscribe_matching("news.*")).unwrap();
     subscriber.ask("SUBSCRIBE news.a");
-    assert_eq!(
-        [store.wait(handle.publish("news.a", "1")), store.wait(handle.publish("x", "2"))],
-        [Ok(2), Ok(0)]
-    );
+    assert_eq!(store.wait(handle.publish("news.a", "1")), Ok(2));
+    assert_eq!(store.wait(handle.publish("x", "2")), Ok(0));
     assert_eq!(subscriber.heard(), "message news.a 1");
     assert_eq!(client.say("PUBLISH news.b 3"), "1");
     let payloads = [(); 2].map(|()| news.next_within(DEADLINE).unwrap().payload);

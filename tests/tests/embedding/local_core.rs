@@ -1,6 +1,5 @@
 //! An application thread that also acts as one of the store's cores.
 
-use std::os::fd::AsFd;
 use std::time::Duration;
 
 use futures_lite::future::block_on;
@@ -10,16 +9,15 @@ use gridkv_tests::fragile::{POISON, fragile};
 use gridkv_tests::node::{SHAPES, builder, with};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// Returns `true` if the core asks to be polled within `limit`.
+/// Returns `true` if the core asks to be polled within `timeout`.
 fn wants_poll(core: &LocalCore, limit: Duration) -> bool {
-    let limit = Timespec::try_from(limit).expect("a short time");
-    let alarm = core.as_fd();
-    poll(&mut [PollFd::new(&alarm, PollFlags::IN)], Some(&limit)).expect("it can be polled") > 0
+    let limit = Timespec::try_from(limit).expect("the timeout fits in a timespec");
+    poll(&mut [PollFd::new(core, PollFlags::IN)], Some(&limit)).expect("the descriptor is open") > 0
 }
 
 fn own_key(core: &LocalCore) -> String {
     let mut keys = (0..).map(|number: usize| format!("key:{number}"));
-    keys.find(|key| core.local().owns(key)).expect("there are enough")
+    keys.find(|key| core.local().owns(key)).expect("the core owns some key")
 }
 
 fn length(shard: &mut Shard, key: &str) -> Result<Option<usize>, Error> {
@@ -47,10 +45,7 @@ fn local_core_shares_keys_with_other_threads() {
             });
             while local.with(&key, |shard| length(shard, &key)) != Ok(Ok(Some(5))) {
                 let must_go_on = core.poll().unwrap().is_zero();
-                assert!(
-                    must_go_on || wants_poll(&core, Duration::from_secs(20)),
-                    "it is not notified"
-                );
+                assert!(must_go_on || wants_poll(&core, Duration::from_secs(20)), "missed wakeup");
             }
             other.join().unwrap();
         });
@@ -60,7 +55,6 @@ fn local_core_shares_keys_with_other_threads() {
     }
 }
 
-/// The local core's writes are present after the store is reopened.
 #[test]
 fn local_cores_writes_survive_reopening() {
     let directory = tempfile::tempdir().unwrap();
@@ -140,7 +134,6 @@ fn local_cores_panic_spares_the_others() {
     assert!(core.shutdown().is_err());
 }
 
-/// A thread can become a core after an earlier attempt failed to start.
 #[test]
 fn thread_can_retry_after_a_failed_start() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
@@ -152,6 +145,6 @@ fn thread_can_retry_after_a_failed_start() {
         assert_eq!(core.shutdown(), Ok(()));
     }
     let engine = Engine::builder().cores(1).storage("memory").open().unwrap();
-    assert_eq!(engine.handle().blocking().set("key", "value"), Ok(()), "it is no core any more");
+    assert_eq!(engine.handle().blocking().set("key", "value"), Ok(()), "the thread is not a core");
     engine.shutdown().unwrap();
 }

@@ -15,3 +15,26 @@ mod resharding;
 mod several_keys;
 mod shared_reads;
 mod shutdown;
+
+use std::sync::mpsc::{Sender, channel};
+
+use gridkv::Handle;
+use gridkv_tests::node::Node;
+use gridkv_tests::program::page;
+
+/// Blocks the core of `key` with a closure until the returned sender sends or is dropped.
+fn block_core(handle: &Handle, key: &str) -> Sender<()> {
+    let (store, key) = (handle.blocking(), key.to_owned());
+    let (blocked, is_blocked) = channel();
+    let (release, released) = channel();
+    std::thread::spawn(move || store.run_on(key, move |_| (blocked.send(()), released.recv())));
+    is_blocked.recv().expect("the core runs the closure");
+    release
+}
+
+fn clients_per_core(node: &Node) -> Vec<usize> {
+    let admin = node.engine.admin_address().expect("the node has an admin port");
+    let (_, metrics) = page(admin, "/metrics?per_core=1");
+    let lines = metrics.lines().filter(|line| line.starts_with("gridkv_core_clients{"));
+    lines.filter_map(|line| line.split(' ').nth(1)?.parse().ok()).collect()
+}

@@ -12,7 +12,6 @@ use gridkv_tests::client::{bulk, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::until;
 
-/// A task sees the clients' writes, and the clients see the task's.
 #[test]
 fn tasks_and_clients_see_each_others_writes() {
     for shape in SHAPES {

@@ -40,7 +40,7 @@ fn full_key_refuses_ids_but_takes_sequences() {
     let add = |id: i64, number| {
         store.wait(handle.once(id.to_string()).sequence(number).increment("n", 1))
     };
-    let full = (1..2_000).find(|id| add(*id, 0) != Ok(*id)).expect("there is a bound");
+    let full = (1..2_000).find(|id| add(*id, 0) != Ok(*id)).expect("the IDs per key are limited");
     assert!(full > 1_000);
     assert_eq!((add(full, 0), add(1, 0)), (Err(Error::Once(OnceRefusal::Full)), Ok(1)));
     assert_eq!((add(1, 1), add(1, 2)), (Ok(full), Ok(full + 1)));
@@ -50,8 +50,8 @@ fn full_key_refuses_ids_but_takes_sequences() {
 #[test]
 fn followers_see_values_without_stored_replies() {
     let engine = with(builder(SHAPES[0]), "change_log", "1MiB").open().unwrap();
-    let (store, mut changes) =
-        (engine.handle().blocking(), engine.handle().blocking().changes().unwrap());
+    let store = engine.handle().blocking();
+    let mut changes = store.changes().unwrap();
     store.wait(engine.handle().once("id").increment("n", 5)).unwrap();
     assert!(matches!(changes.next(), Some(Change::Set { value, .. }) if value == b"5"));
     store.wait(engine.handle().once("id").increment_field("h", "f", 5)).unwrap();

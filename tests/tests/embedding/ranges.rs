@@ -15,14 +15,8 @@ fn range_has_the_same_keys_on_every_storage() {
     {
         let directory = tempfile::tempdir().unwrap();
         let open = || {
-            Engine::builder()
-                .storage(storage)
-                .data(directory.path())
-                .ordered_index(is_ordered)
-                .cores(2)
-                .shards(5)
-                .open()
-                .unwrap()
+            let builder = Engine::builder().storage(storage).data(directory.path());
+            builder.ordered_index(is_ordered).cores(2).shards(5).open().unwrap()
         };
         let mut engine = open();
         let store = engine.handle().blocking();
@@ -78,10 +72,8 @@ fn typed_entries_come_in_the_order_of_numbers() {
         assert!(matches!(names.update(&7, Expiry::Keep, Option::take).await, Err(Error::Codec(_))));
         let mut entries = names.entries();
         for number in -100..99 {
-            assert_eq!(
-                entries.next().await.ok(),
-                (number != 7).then(|| Some((number, number.to_string())))
-            );
+            let expected = (number != 7).then(|| Some((number, number.to_string())));
+            assert_eq!(entries.next().await.ok(), expected);
             names.delete(&99).await.unwrap();
         }
         assert_eq!(entries.next().await, Ok(None));

@@ -8,7 +8,8 @@ use gridkv::{Engine, Expiry, SetOptions};
 fn directory_gets_a_shard_for_each_core() {
     let place = tempfile::tempdir().unwrap();
     let open = |cores| Engine::builder().cores(cores).data(place.path()).open().unwrap();
-    let (engine, keys) = (open(1), || (0..2_000).map(|number| format!("key-{number}")));
+    let keys = || (0..2_000).map(|number| format!("key-{number}"));
+    let engine = open(1);
     let store = engine.handle().blocking();
     store.set("flushed", "v").unwrap();
     store.clear().unwrap();

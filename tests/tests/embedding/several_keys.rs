@@ -47,11 +47,10 @@ fn total(shard: &mut Shard) -> Result<i64, Error> {
     (0..ACCOUNT_COUNT).map(|account| add(shard, account, 0)).sum()
 }
 
-/// Transfers neither create nor destroy money.
 #[test]
 fn transfers_conserve_the_total() {
-    const MOVE_COUNT: usize = 500;
-    const WHOLE: i64 = OPENING_SUM * ACCOUNT_COUNT as i64;
+    const TRANSFER_COUNT: usize = 500;
+    const TOTAL: i64 = OPENING_SUM * ACCOUNT_COUNT as i64;
     let directory = tempfile::tempdir().unwrap();
     let open = || -> Engine {
         let builder = builder(SHAPES[1]).storage("file").data(directory.path());
@@ -60,21 +59,22 @@ fn transfers_conserve_the_total() {
     let engine = open();
     let store = engine.handle();
     let blocking = store.blocking();
-    assert_eq!(blocking.transaction("{bank}", total), Ok(WHOLE));
+    assert_eq!(blocking.transaction("{bank}", total), Ok(TOTAL));
     let mut poor_count = 0;
     std::thread::scope(|scope| {
         let movers = (0..2).map(|seed| {
             let blocking = blocking.clone();
             scope.spawn(move || {
                 let mut rng = fastrand::Rng::with_seed(seed);
-                let ends = (0..MOVE_COUNT).map(|_| blocking.transaction("{bank}", pay(&mut rng)));
+                let ends =
+                    (0..TRANSFER_COUNT).map(|_| blocking.transaction("{bank}", pay(&mut rng)));
                 ends.filter(|end| end.as_ref().is_err_and(|it| *it == Refused::Poor)).count()
             })
         });
         let movers: Vec<_> = movers.collect();
         let task = store.spawn_on("{bank}", |local| async move {
             let mut rng = fastrand::Rng::with_seed(7);
-            for _ in 0..MOVE_COUNT {
+            for _ in 0..TRANSFER_COUNT {
                 match local.transaction("{bank}", pay(&mut rng)).await {
                     Ok(()) | Err(Refused::Poor) => {}
                     Err(Refused::Store(error)) => return Err(error),
@@ -83,15 +83,15 @@ fn transfers_conserve_the_total() {
             local.transaction("{bank}", total).await
         });
         for _ in 0..5 {
-            assert_eq!(blocking.transaction("{bank}", total), Ok(WHOLE));
+            assert_eq!(blocking.transaction("{bank}", total), Ok(TOTAL));
         }
-        assert_eq!(block_on(async { task.await?.await? }), Ok(WHOLE));
+        assert_eq!(block_on(async { task.await?.await? }), Ok(TOTAL));
         poor_count = movers.into_iter().map(|mover| mover.join().unwrap()).sum();
     });
-    assert!((1..2 * MOVE_COUNT).contains(&poor_count), "{poor_count} were refused");
+    assert!((1..2 * TRANSFER_COUNT).contains(&poor_count), "{poor_count} were refused");
     engine.shutdown().unwrap();
     let engine = open();
-    assert_eq!(engine.handle().blocking().transaction("{bank}", total), Ok(WHOLE));
+    assert_eq!(engine.handle().blocking().transaction("{bank}", total), Ok(TOTAL));
     engine.shutdown().unwrap();
 }
 

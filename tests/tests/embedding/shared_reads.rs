@@ -1,25 +1,15 @@
 //! Reads in the caller's thread. The simulator covers crashes, locks and slot migration.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use futures_lite::future::{block_on, poll_once};
-use gridkv::{BatchResult, Error, Eviction, Expiry, Handle, SetOptions};
+use gridkv::{BatchResult, Error, Eviction, Expiry, SetOptions};
 use gridkv_core::resp::Value;
 use gridkv_tests::node::{Node, SHAPES, builder};
 use gridkv_tests::until;
 
-/// Runs `work` while the only core is blocked.
-fn with_blocked_core(store: &Handle, work: impl FnOnce()) {
-    let ((held, is_held), (release, released)) = (channel(), channel::<()>());
-    std::thread::scope(|scope| {
-        scope.spawn(|| store.blocking().run_on("", move |_| (held.send(()), released.recv())));
-        is_held.recv().expect("the core runs");
-        work();
-        drop(release);
-    });
-}
+use crate::block_core;
 
 fn poll_now<T>(call: impl Future<Output = Result<T, Error>>) -> Option<T> {
     block_on(poll_once(call)).map(|result| result.expect("the engine is open"))
@@ -34,22 +24,17 @@ fn reads_need_no_core() {
         blocking.set("key", "value").unwrap();
         assert_eq!(blocking.get_many(["absent"]), Ok(vec![None]));
         let record = blocking.run_on("", |shard| shard.get_versioned(b"key")).unwrap().unwrap();
-        with_blocked_core(&store, || {
-            assert_eq!(
-                poll_now(store.get_many(["key", "absent"])),
-                Some(vec![Some(b"value".to_vec()), None]),
-                "{storage}"
-            );
-            assert_eq!(poll_now(store.get_versioned("key")), Some(record));
-            assert_eq!(poll_now(store.get_ref("key")).unwrap().as_deref(), Some(&b"value"[..]));
-            assert_eq!(poll_now(store.exists("absent")), Some(false));
-            assert_eq!(poll_now(store.time_to_live("key")), Some(Some(None)));
-            assert_eq!(poll_now(store.get("never read")), None);
-        });
-        assert_eq!(
-            store.batch().delete("key").get("key").run_blocking()[1],
-            Ok(BatchResult::Value(None))
-        );
+        let release = block_core(&store, "");
+        let values = poll_now(store.get_many(["key", "absent"]));
+        assert_eq!(values, Some(vec![Some(b"value".to_vec()), None]), "{storage}");
+        assert_eq!(poll_now(store.get_versioned("key")), Some(record));
+        assert_eq!(poll_now(store.get_ref("key")).unwrap().as_deref(), Some(&b"value"[..]));
+        assert_eq!(poll_now(store.exists("absent")), Some(false));
+        assert_eq!(poll_now(store.time_to_live("key")), Some(Some(None)));
+        assert_eq!(poll_now(store.get("never read")), None);
+        drop(release);
+        let results = store.batch().delete("key").get("key").run_blocking();
+        assert_eq!(results[1], Ok(BatchResult::Value(None)));
         node.stop();
         assert_eq!(blocking.get("absent"), Err(Error::Closed));
     }
@@ -61,9 +46,9 @@ fn reader_checks_the_expiry_itself() {
     let store = node.engine.handle();
     let options = SetOptions::default().with_expiry(Expiry::After(Duration::from_millis(100)));
     store.blocking().set_with("key", "value", options).unwrap();
-    with_blocked_core(&store, || {
-        until("it has expired", || poll_now(store.exists("key")) != Some(true));
-    });
+    let release = block_core(&store, "");
+    until("the key has expired", || poll_now(store.exists("key")) != Some(true));
+    drop(release);
     node.stop();
 }
 
@@ -75,8 +60,8 @@ fn every_command_invalidates_the_keys_it_changes() {
     let table = include_str!("../../tables/rights.txt").lines().filter(|it| it.contains("@write"));
     let requests = table.filter_map(|line| Some(line.get(5..)?.split_once(" | ")?.0));
     let node = Node::start(SHAPES[2]);
-    let (store, mut client, mut changed_count) =
-        (node.engine.handle().blocking(), node.connect(), 0);
+    let (store, mut client) = (node.engine.handle().blocking(), node.connect());
+    let mut changed_count = 0;
     for request in requests.chain(["EVAL redis.call([[set]],KEYS[1],2) 2 k k1"]) {
         for (has_values, is_multi) in [(true, false), (false, false), (true, true)] {
             store.clear().unwrap();

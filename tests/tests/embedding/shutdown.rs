@@ -1,41 +1,22 @@
 //! Work in progress is completed when a node shuts down.
 
-use std::sync::mpsc::channel;
-
+use futures_lite::future::{block_on, poll_once};
 use gridkv::{Error, ShutdownError};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{encode, ok};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
-use gridkv_tests::program::page;
 use gridkv_tests::until;
+
+use crate::{block_core, clients_per_core};
 
 /// Returns the core that serves the only client.
 fn core_of_client(node: &Node) -> u16 {
-    let admin = node.engine.admin_address().expect("it was asked for");
     let mut core = None;
     until("the client is served", || {
-        let (_, metrics) = page(admin, "/metrics?per_core=1");
-        let mut counts = metrics.lines().filter(|it| it.starts_with("gridkv_core_clients{"));
-        core = counts.position(|line| line.ends_with(" 1"));
+        core = clients_per_core(node).iter().position(|count| *count == 1);
         core.is_some()
     });
-    u16::try_from(core.expect("found")).expect("few cores")
-}
-
-/// Blocks a core with a closure until the returned sender sends or is dropped.
-fn block_core(node: &Node, key: String) -> std::sync::mpsc::Sender<()> {
-    let store = node.engine.handle().blocking();
-    let (blocked, is_blocked) = channel();
-    let (release, released) = channel::<()>();
-    std::thread::spawn(move || {
-        store.run_on(key, move |_| {
-            blocked.send(()).expect("the receiver is waiting");
-            // A closed channel also means "continue".
-            let _ = released.recv();
-        })
-    });
-    is_blocked.recv().expect("the core runs it");
-    release
+    core.and_then(|core| u16::try_from(core).ok()).expect("a core has the client")
 }
 
 /// The other core still stops, and the server would exit with an error.
@@ -47,13 +28,12 @@ fn shutdown_names_a_hung_core_and_ends() {
     }
     let store = node.engine.handle();
     let (hung, well) = (node.keys_of(0, 1).remove(0), node.keys_of(1, 1).remove(0));
-    futures_lite::future::block_on(store.set(&well, "value")).unwrap();
-    let release = block_core(&node, hung.clone());
+    block_on(store.set(&well, "value")).unwrap();
+    let release = block_core(&store, &hung);
     // Fill the core's mailbox, so that even the stop request cannot be delivered.
     let mut calls: Vec<_> = (0..2_000).map(|_| Box::pin(store.get(&hung))).collect();
     for call in &mut calls {
-        let polled = futures_lite::future::block_on(futures_lite::future::poll_once(call));
-        assert_eq!(polled, None);
+        assert_eq!(block_on(poll_once(call)), None);
     }
     let error = node.engine.shutdown().unwrap_err();
     assert_eq!(error, ShutdownError { panicked: Vec::new(), hung: vec![0] });
@@ -61,7 +41,7 @@ fn shutdown_names_a_hung_core_and_ends() {
     drop(release);
     // The abandoned core still stops once it is unblocked, and no caller waits forever.
     for call in calls {
-        let result = futures_lite::future::block_on(call);
+        let result = block_on(call);
         assert!(matches!(result, Ok(None) | Err(Error::Closed | Error::Interrupted)), "{result:?}");
     }
 }
@@ -82,7 +62,7 @@ fn shutdown_completes_multi_step_commands() {
 
     // The other core is blocked until it is released.
     let store = node.engine.handle();
-    let release = block_core(&node, to.clone());
+    let release = block_core(&store, &to);
     client.send_raw(&[encode(&["PING"]), encode(&["RENAME", &from, &to])].concat());
     assert_eq!(client.reply(), Value::Simple(b"PONG".to_vec()));
 
@@ -105,7 +85,8 @@ fn shutdown_completes_a_multi_step_transaction() {
     for line in ["MULTI", &format!("INCR {near}"), "DBSIZE", &format!("INCR {near}")] {
         client.ask(line);
     }
-    let (store, release) = (node.engine.handle().blocking(), block_core(&node, far));
+    let store = node.engine.handle().blocking();
+    let release = block_core(&node.engine.handle(), &far);
     client.send(&["EXEC"]);
     until("the first step has run", || store.get(&near).unwrap().is_some());
     let stopping = std::thread::spawn(move || node.engine.shutdown());

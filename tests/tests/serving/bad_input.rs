@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, End, bulk, ok};
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::client::{Client, End, bulk, encode, ok};
+use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::program::Program;
 use gridkv_tests::seed;
+
+use crate::support::{pong, start_node};
 
 /// Sends bytes and returns everything that the node replies before it closes the connection.
 fn refusal(mut client: Client, bytes: &[u8]) -> String {
@@ -57,7 +59,7 @@ fn malformed_request_gets_an_error_and_close() {
     // These are empty requests, not errors.
     let mut client = node.connect();
     client.send_raw(b"\r\n   \r\n*0\r\n*-1\r\n*-5\r\nPING\r\n");
-    assert_eq!(client.reply(), Value::Simple(b"PONG".to_vec()));
+    assert_eq!(client.reply(), pong());
     node.stop();
 }
 
@@ -79,22 +81,9 @@ fn noise_never_stops_the_node() {
     gridkv_tests::process::say(&format!("SEED={seed:#x}"));
     let mut rng = Rng::with_seed(seed);
     let node = Node::on_two_cores();
-    let pieces: [&[u8]; 14] = [
-        b"*3\r\n",
-        b"$3\r\n",
-        b"SET\r\n",
-        b"$1\r\n",
-        b"k\r\n",
-        b"\r\n",
-        b"GET k",
-        b"*1\r\n$4\r\nPING\r\n",
-        b"*-1\r\n",
-        b"$0\r\n\r\n",
-        b"\"",
-        b"'",
-        b"*",
-        b"\0",
-    ];
+    let pieces = "*3\r\n|$3\r\n|SET\r\n|$1\r\n|k\r\n|\r\n|GET k|*1\r\n$4\r\nPING\r\n|*-1\r\n|\
+                  $0\r\n\r\n|\"|'|*|\0";
+    let pieces: Vec<&[u8]> = pieces.split('|').map(str::as_bytes).collect();
     for _ in 0..400 {
         let mut client = node.connect();
         let mut bytes = Vec::new();
@@ -110,14 +99,14 @@ fn noise_never_stops_the_node() {
         let (_, end) = client.rest();
         assert_ne!(end, End::Silent);
     }
-    assert_eq!(node.connect().ask("PING"), Value::Simple(b"PONG".to_vec()));
+    assert_eq!(node.connect().ask("PING"), pong());
     node.stop();
 }
 
 /// An oversized key or value is rejected based on its length header alone.
 #[test]
 fn oversized_argument_is_refused_by_its_header() {
-    let node = Node::open(with(builder(SHAPES[1]), "max_value", "1MiB"));
+    let node = start_node(SHAPES[1], &[("max_value", "1MiB")]);
     let key_error = "-ERR key of 65537 bytes is longer than the 65536 allowed\r\n";
     for header in [
         "*2\r\n$3\r\nGET\r\n$65537\r\n",
@@ -149,7 +138,7 @@ fn oversized_argument_is_refused_by_its_header() {
 
 #[test]
 fn unauthenticated_client_has_tight_request_limits() {
-    let node = Node::open(with(builder(SHAPES[1]), "password", "secret"));
+    let node = start_node(SHAPES[1], &[("password", "secret")]);
     let mut client = node.connect();
     assert_eq!(client.ask_error("GET k"), "NOAUTH Authentication required.");
     assert_eq!(client.ask_error("DBSIZE"), "NOAUTH Authentication required.");
@@ -169,9 +158,7 @@ fn unauthenticated_client_has_tight_request_limits() {
     );
     // Send both in one packet: the request after `AUTH` must be parsed with the wider limits.
     let value = "v".repeat(20_000);
-    let mut bytes = gridkv_tests::client::encode(&["AUTH", "secret"]);
-    bytes.extend(gridkv_tests::client::encode(&["SET", "k", &value]));
-    client.send_raw(&bytes);
+    client.send_raw(&[encode(&["AUTH", "secret"]), encode(&["SET", "k", &value])].concat());
     assert_eq!(client.reply(), ok());
     assert_eq!(client.reply(), ok());
     assert_eq!(client.ask("RESET"), Value::Simple(b"RESET".to_vec()));
@@ -185,7 +172,7 @@ fn unauthenticated_client_has_tight_request_limits() {
 fn memory_follows_arrived_not_announced_bytes() {
     let program = Program::start(&["--max-value", "512MiB"]);
     let mut first = program.connect();
-    assert_eq!(first.ask("PING"), Value::Simple(b"PONG".to_vec()));
+    assert_eq!(first.ask("PING"), pong());
     let before = program.resident_bytes();
     let mut clients = Vec::new();
     for number in 0..300 {
@@ -214,9 +201,9 @@ fn many_partial_requests_block_no_client() {
     let program = Program::start(&[]);
     let before = program.resident_bytes();
     let mut halves: Vec<Client> = (0..count).map(|_| program.connect()).collect();
+    let request = |number: usize| encode(&["SET", &format!("key:{number}"), "value"]);
     for (number, client) in halves.iter_mut().enumerate() {
-        let request = gridkv_tests::client::encode(&["SET", &format!("key:{number}"), "value"]);
-        client.send_raw(&request[..20]);
+        client.send_raw(&request(number)[..20]);
     }
     let mut client = program.connect();
     for number in 0..200 {
@@ -226,8 +213,7 @@ fn many_partial_requests_block_no_client() {
     assert!(grown < (count as u64) * (16 << 10), "{grown} bytes for {count} connections");
     // Each request can still be completed.
     for (number, client) in halves.iter_mut().enumerate() {
-        let request = gridkv_tests::client::encode(&["SET", &format!("key:{number}"), "value"]);
-        client.send_raw(&request[20..]);
+        client.send_raw(&request(number)[20..]);
     }
     for client in &mut halves {
         assert_eq!(client.reply(), ok());
@@ -237,7 +223,7 @@ fn many_partial_requests_block_no_client() {
 
 #[test]
 fn total_size_of_partial_requests_is_bounded() {
-    let node = Node::open(with(builder(SHAPES[0]), "input_limit", "4MiB"));
+    let node = start_node(SHAPES[0], &[("input_limit", "4MiB")]);
     let piece = vec![b'x'; 1 << 20];
     let (sender, refusals) = mpsc::channel();
     thread::scope(|scope| {
@@ -255,7 +241,7 @@ fn total_size_of_partial_requests_is_bounded() {
         for _ in 0..5 {
             assert!(refusals.recv_timeout(Duration::from_secs(20)).unwrap());
         }
-        assert_eq!(node.connect().ask("PING"), Value::Simple(b"PONG".to_vec()));
+        assert_eq!(node.connect().ask("PING"), pong());
         node.stop();
         assert!((0..3).all(|_| !refusals.recv().unwrap()));
     });
@@ -269,7 +255,7 @@ fn long_requests_leave_no_memory_behind() {
     let mut clients: Vec<_> = (0..40).map(|_| program.connect()).collect();
     let value = "v".repeat(8 << 20);
     for client in &mut clients {
-        let request = gridkv_tests::client::encode(&["SET", "key", &value]);
+        let request = encode(&["SET", "key", &value]);
         client.send_raw(&[&request[..], b"*"].concat());
         assert_eq!(client.reply(), ok());
     }

@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 use gridkv_tests::client::{Client, ok};
 use gridkv_tests::data::on_disk;
 use gridkv_tests::despite_stalls;
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::node::{Node, SHAPES};
+
+use crate::support::start_node;
 
 fn tracking(node: &Node, options: &str) -> Client {
     let mut client = node.connect();
@@ -62,8 +64,7 @@ fn expiry_of_keys_and_fields_invalidates() {
 
 #[test]
 fn eviction_invalidates() {
-    let node =
-        Node::open(with(with(builder(SHAPES[0]), "max_memory", "8MiB"), "eviction", "allkeys-lru"));
+    let node = start_node(SHAPES[0], &[("max_memory", "8MiB"), ("eviction", "allkeys-lru")]);
     let (mut writer, value) = (node.connect(), "v".repeat(50_000));
     writer.call(&["SET", "k", &value]);
     let mut cache = tracking(&node, "");
@@ -92,9 +93,9 @@ fn options_choose_the_keys() {
         ("", "MULTI,GET {t}a,DISCARD,MGET {t}b c"),
     ] {
         let mut cache = tracking(&node, options);
-        requests
-            .split(',')
-            .for_each(|request| assert!(!cache.say(request).starts_with("ERR"), "{request}"));
+        for request in requests.split(',') {
+            assert!(!cache.say(request).starts_with("ERR"), "{request}");
+        }
         writer.ask("SET {t}a v");
         writer.ask("SET {t}b v");
         assert_eq!(cache.heard(), "invalidate {t}b", "{options}");
@@ -103,17 +104,15 @@ fn options_choose_the_keys() {
     let mut cache = tracking(&node, "BCAST");
     cache.ask("AUTH app x");
     writer.ask("MSET {t}a v {t}b v");
-    assert_eq!(cache.heard(), "invalidate {t}b", "it may not read the other");
+    assert_eq!(cache.heard(), "invalidate {t}b", "{{t}}a is not readable");
     for (options, refusal) in [
         ("OPTIN", "ERR You can't switch BCAST"),
         ("BCAST PREFIX a", "ERR Prefix 'a' overlaps with an existing prefix ''"),
         ("PREFIX a", "ERR PREFIX option requires BCAST"),
         ("BCAST REDIRECT 9999", "ERR The client ID you want redirect to does not exist"),
     ] {
-        assert!(
-            cache.ask_error(&format!("CLIENT TRACKING ON {options}")).starts_with(refusal),
-            "{options}"
-        );
+        let error = cache.ask_error(&format!("CLIENT TRACKING ON {options}"));
+        assert!(error.starts_with(refusal), "{options}");
     }
     node.stop();
 }
@@ -124,8 +123,8 @@ fn invalidations_are_redirected_until_the_target_leaves() {
     let mut target = node.connect();
     let id = target.say("CLIENT ID");
     target.ask("SUBSCRIBE __redis__:invalidate");
-    let (mut cache, mut writer) =
-        (tracking(&node, &format!("BCAST REDIRECT {id}")), node.connect());
+    let mut cache = tracking(&node, &format!("BCAST REDIRECT {id}"));
+    let mut writer = node.connect();
     writer.ask("SET k v");
     assert_eq!(target.heard(), "message __redis__:invalidate k");
     target.ask("QUIT");

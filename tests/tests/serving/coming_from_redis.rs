@@ -4,14 +4,16 @@ use std::path::{Path, PathBuf};
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{bulk, encode, ok};
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::program::{Ended, command, run};
 use gridkv_tests::redis::Redis;
+
+use crate::support::start_node;
 
 const VALKEY_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/serving/data/valkey-9.1.rdb");
 
 fn import(node: &Node, file: &Path) -> Ended {
-    let file = file.to_str().expect("a plain name");
+    let file = file.to_str().expect("the path is UTF-8");
     run(command(&["import", file, "--to", &node.address.to_string()]))
 }
 
@@ -136,20 +138,15 @@ fn appendonlydir_is_imported_exactly() {
         // The second import must not apply an increment twice.
         for path in [directory.clone(), directory.join("appendonly.aof.manifest")] {
             let ended = import(&node, &path);
-            assert_eq!(
-                (ended.status.code(), &skipped_keys(&ended)[..]),
-                (Some(1), skipped),
-                "{ended:?}"
-            );
+            assert_eq!(ended.status.code(), Some(1), "{ended:?}");
+            assert_eq!(skipped_keys(&ended), skipped, "{ended:?}");
             let strings = Value::Array(["101", "410", "1", "xy", "v"].map(bulk).into());
             assert_eq!(client.ask("MGET counter n m scripted untouched"), strings);
             assert_eq!(client.ask("HGET restored a"), bulk("2"));
             assert_eq!(client.ask("HPEXPIRETIME session FIELDS 1 f"), far_expiry());
             assert_eq!(client.ask("HPEXPIRETIME restored FIELDS 1 b"), far_expiry());
-            assert_eq!(
-                [client.say("EXISTS deleted replaced moved"), client.say("DBSIZE")],
-                ["0", "9"]
-            );
+            assert_eq!(client.say("EXISTS deleted replaced moved"), "0");
+            assert_eq!(client.say("DBSIZE"), "9");
         }
         node.stop();
     }
@@ -235,7 +232,7 @@ fn commands_after_rdb_preamble_are_imported() {
 
 #[test]
 fn oversized_values_are_named_and_skipped() {
-    let node = Node::open(with(builder(SHAPES[1]), "max_value", "100KiB"));
+    let node = start_node(SHAPES[1], &[("max_value", "100KiB")]);
     let place = tempfile::tempdir().unwrap();
     let path = place.path().join("dump.rdb");
     let (mut writer, mut file) = (gridkv_core::rdb::Writer::default(), Vec::new());
@@ -243,12 +240,8 @@ fn oversized_values_are_named_and_skipped() {
     for number in 0..2_000 {
         let len = if number % 1_000 == 7 { 200 << 10 } else { 10 };
         let record = gridkv::Versioned::new(vec![b'v'; len], gridkv::Version::ZERO, None);
-        writer.entry(
-            &mut file,
-            format!("key:{number}").as_bytes(),
-            &record,
-            gridkv::WallTime::EPOCH,
-        );
+        let key = format!("key:{number}");
+        writer.entry(&mut file, key.as_bytes(), &record, gridkv::WallTime::EPOCH);
     }
     writer.end(&mut file);
     std::fs::write(&path, file).unwrap();
@@ -277,7 +270,7 @@ fn exported_file_has_all_keys() {
         assert_eq!(client.call(&["SET", "large", &large, "PXAT", "4102444800000"]), ok());
         let place = tempfile::tempdir().unwrap();
         let path = place.path().join("dump.rdb");
-        let file = path.to_str().expect("a plain name");
+        let file = path.to_str().expect("the path is UTF-8");
         let ended = run(command(&["export", file, "--from", &node.address.to_string()]));
         assert!(ended.out.starts_with("5001 keys were written to "), "{ended:?}");
         assert_eq!(client.ask("FLUSHALL"), ok());
@@ -296,16 +289,13 @@ fn exported_file_has_all_keys() {
 
 #[test]
 fn import_into_an_evicting_node_fails() {
-    use gridkv_tests::node::{SHAPES, builder, with};
-    let cache = with(with(builder(SHAPES[0]), "storage", "cache"), "max_memory", "2MiB");
-    let (node, directory) = (Node::open(cache), tempfile::tempdir().unwrap());
+    let node = start_node(SHAPES[0], &[("storage", "cache"), ("max_memory", "2MiB")]);
+    let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("log.aof");
     let commands: Vec<String> = (0..500).map(|key| format!("SETRANGE {key} 9999 x")).collect();
     std::fs::write(&file, log(&commands.join("; "))).unwrap();
     let ended = import(&node, &file);
-    assert!(
-        ended.status.code() == Some(1) && ended.out.contains("evicted by the node"),
-        "{ended:?}"
-    );
+    assert_eq!(ended.status.code(), Some(1), "{ended:?}");
+    assert!(ended.out.contains("evicted by the node"), "{ended:?}");
     node.stop();
 }

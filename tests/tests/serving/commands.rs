@@ -5,10 +5,12 @@ use std::net::SocketAddr;
 
 use gridkv_tests::client::{Client, ok, text};
 use gridkv_tests::data::on_disk;
-use gridkv_tests::node::{Node, SHAPES, Shape, builder, with};
+use gridkv_tests::node::{Node, SHAPES, Shape, with};
 use gridkv_tests::redis::Redis;
 use gridkv_tests::script::{Mark, Scenario, Step, parse, render};
 use gridkv_tests::until;
+
+use crate::support::start_node;
 
 const TABLES: [(&str, &str); 10] = [
     ("once.txt", include_str!("../../tables/once.txt")),
@@ -24,7 +26,7 @@ const TABLES: [(&str, &str); 10] = [
 ];
 
 fn start(shape: Shape) -> Node {
-    Node::open(with(builder(shape), "debug_commands", "true"))
+    start_node(shape, &[("debug_commands", "true")])
 }
 
 /// Returns a new connection to an empty store, once it is the only connection.
@@ -77,20 +79,25 @@ fn differences(file: &str, scenario: &Scenario, address: SocketAddr) -> Vec<Stri
     found
 }
 
+/// Runs `diff` on every scenario of every table and returns all differences.
+fn diff_all(diff: impl Fn(&str, &Scenario) -> Vec<String>) -> Vec<String> {
+    let mut found = Vec::new();
+    for (file, table) in TABLES {
+        for scenario in parse(table) {
+            found.extend(retry_on_timing(|| diff(file, &scenario)));
+        }
+    }
+    found
+}
+
 #[test]
 fn every_command_matches_the_tables() {
-    let mut found = Vec::new();
     for shape in SHAPES {
         let node = start(shape);
-        for (file, table) in TABLES {
-            for scenario in parse(table) {
-                let here = retry_on_timing(|| differences(file, &scenario, node.address));
-                found.extend(here.into_iter().map(|it| format!("{shape:?} {it}")));
-            }
-        }
+        let found = diff_all(|file, scenario| differences(file, scenario, node.address));
         node.stop();
+        assert!(found.is_empty(), "{shape:?}:\n{}", found.join("\n"));
     }
-    assert!(found.is_empty(), "{} differences:\n{}", found.len(), found.join("\n"));
 }
 
 /// Requests whose replies in the tables only apply to the memory backend.
@@ -100,21 +107,17 @@ const IN_MEMORY_ONLY: [&str; 2] = ["OBJECT FREQ s", "CONFIG GET appendonly"];
 /// two cores owns no shard.
 #[test]
 fn every_command_matches_the_tables_on_disk() {
-    let mut found = Vec::new();
     for shape in [Shape { cores: 2, shards: 1 }, SHAPES[2]] {
         let place = tempfile::tempdir().unwrap();
         let on_disk = on_disk(shape, &place.path().join("data"));
         let node = Node::open(with(on_disk, "debug_commands", "true"));
-        for (file, table) in TABLES {
-            for scenario in parse(table) {
-                let here = retry_on_timing(|| differences(file, &scenario, node.address));
-                found.extend(here.into_iter().map(|it| format!("{shape:?} {it}")));
-            }
-        }
+        let mut found = diff_all(|file, scenario| differences(file, scenario, node.address));
         node.stop();
+        found.retain(|diff| {
+            !IN_MEMORY_ONLY.iter().any(|line| diff.contains(&format!(": {line}\n")))
+        });
+        assert!(found.is_empty(), "{shape:?}:\n{}", found.join("\n"));
     }
-    found.retain(|it| !IN_MEMORY_ONLY.iter().any(|words| it.contains(&format!(": {words}\n"))));
-    assert!(found.is_empty(), "{} differences:\n{}", found.len(), found.join("\n"));
 }
 
 /// Returns the differences between GridKV's replies and Redis's, one paragraph each.
@@ -139,27 +142,19 @@ fn disagreements(file: &str, scenario: &Scenario, addresses: [SocketAddr; 2]) ->
 fn redis_gives_the_same_replies() {
     let Some(redis) = Redis::start() else { return };
     let node = start(SHAPES[1]);
-    let mut found = Vec::new();
-    for (file, table) in TABLES {
-        for scenario in parse(table) {
-            found.extend(retry_on_timing(|| {
-                disagreements(file, &scenario, [node.address, redis.address])
-            }));
-        }
-    }
+    let addresses = [node.address, redis.address];
+    let found = diff_all(|file, scenario| disagreements(file, scenario, addresses));
     node.stop();
     assert!(found.is_empty(), "{} differences:\n{}", found.len(), found.join("\n"));
 }
 
-/// `INFO` reflects settings changed with `CONFIG SET`.
 #[test]
 fn info_follows_config_set() {
     let node = start(SHAPES[1]);
     let mut client = node.connect();
     let changes = "CONFIG SET maxmemory 100mb maxmemory-policy allkeys-lfu maxclients 77";
     assert_eq!(client.ask(changes), ok());
-    let report = client.ask("INFO");
-    let report = text(&report);
+    let report = text(&client.ask("INFO"));
     for line in ["maxmemory:104857600", "maxmemory_policy:allkeys-lfu", "maxclients:77"] {
         assert!(report.lines().any(|it| it == line), "{line} is not in {report}");
     }

@@ -4,16 +4,21 @@ use std::time::Duration;
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{ok, text};
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::program::page;
 use gridkv_tests::{despite_stalls, until};
 
+use crate::support::start_node;
+
+fn metric(node: &Node, series: &str) -> f64 {
+    let (_, metrics) = page(node.engine.admin_address().expect("the admin port is on"), "/metrics");
+    let value = metrics.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+    value.and_then(|value| value.parse().ok()).expect("the series exists")
+}
+
 /// Returns the longest event loop iteration for a cause, in seconds, as reported by the metrics.
 fn longest(node: &Node, cause: &str) -> f64 {
-    let (_, metrics) = page(node.engine.admin_address().expect("it was asked for"), "/metrics");
-    let name = format!("gridkv_turn_seconds_max{{cause=\"{cause}\"}} ");
-    let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
-    value.and_then(|value| value.parse().ok()).expect("a figure of that name")
+    metric(node, &format!("gridkv_turn_seconds_max{{cause=\"{cause}\"}}"))
 }
 
 /// A long iteration is reported with its cause, and reading the metric does not reset it.
@@ -21,7 +26,7 @@ fn longest(node: &Node, cause: &str) -> f64 {
 fn long_iteration_is_reported_with_its_cause() {
     despite_stalls(|| {
         for shape in SHAPES {
-            let node = Node::open(with(builder(shape), "admin", "127.0.0.1:0"));
+            let node = start_node(shape, &[("admin", "127.0.0.1:0")]);
             let store = node.engine.handle().blocking();
             let long = Duration::from_millis(200);
             store.run_on("key", move |_| std::thread::sleep(long)).unwrap();
@@ -35,7 +40,7 @@ fn long_iteration_is_reported_with_its_cause() {
             let report = text(&node.connect().ask("INFO turns"));
             let line =
                 report.lines().find_map(|it| it.strip_prefix("gridkv_turn_usec_max_mailbox:"));
-            assert!(line.expect("it is reported").parse::<u128>().unwrap() >= long.as_micros());
+            assert!(line.expect("the field exists").parse::<u128>().unwrap() >= long.as_micros());
             // The iteration is not attributed to unrelated causes.
             assert!(longest(&node, "timers") < long.as_secs_f64());
             node.stop();
@@ -45,7 +50,7 @@ fn long_iteration_is_reported_with_its_cause() {
 
 #[test]
 fn multi_step_commands_are_timed() {
-    let node = Node::open(with(builder(SHAPES[0]), "admin", "127.0.0.1:0"));
+    let node = start_node(SHAPES[0], &[("admin", "127.0.0.1:0")]);
     assert_eq!(node.connect().ask("KEYS *"), Value::Array(Vec::new()));
     assert!(longest(&node, "tasks") > 0.0);
     node.stop();
@@ -54,15 +59,11 @@ fn multi_step_commands_are_timed() {
 #[test]
 fn request_wait_time_is_reported_by_reason() {
     let data = tempfile::tempdir().unwrap();
-    let builder = with(builder(SHAPES[1]), "storage", "file");
-    let builder = with(builder, "data", &data.path().display().to_string());
-    let node = Node::open(with(builder, "admin", "127.0.0.1:0"));
-    let waited = |reason: &str| {
-        let (_, metrics) = page(node.engine.admin_address().expect("it was asked for"), "/metrics");
-        let name = format!("gridkv_wait_seconds_total{{for=\"{reason}\"}} ");
-        let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
-        value.and_then(|value| value.parse::<f64>().ok()).expect("a figure of that name")
-    };
+    let path = data.path().to_str().unwrap();
+    let node =
+        start_node(SHAPES[1], &[("storage", "file"), ("data", path), ("admin", "127.0.0.1:0")]);
+    let waited =
+        |reason: &str| metric(&node, &format!("gridkv_wait_seconds_total{{for=\"{reason}\"}}"));
     assert_eq!(["core", "disk", "log", "nodes"].map(waited), [0.0; 4]);
     let mut client = node.connect();
     for key in node.key_of_each_shard() {

@@ -10,93 +10,24 @@ use std::net::{Shutdown, TcpStream};
 use fastrand::Rng;
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, encode, text};
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::program::Program;
+
+use crate::support::start_node;
 
 /// Commands that stop the node, block it, or wait for a caller-specified time.
 const LEFT_OUT: [&str; 7] =
     ["shutdown", "debug|panic", "debug|sleep", "wait", "waitaof", "client|pause", "monitor"];
 
-const WORDS: [&[u8]; 78] = [
-    b"k",
-    b"{t}a",
-    b"{t}b",
-    b"key:1",
-    b"key:2",
-    b"key:3",
-    b"other",
-    b"",
-    b"0",
-    b"1",
-    b"2",
-    b"-1",
-    b"7",
-    b"100",
-    b"1000",
-    b"65536",
-    b"9223372036854775807",
-    b"-9223372036854775808",
-    b"9223372036854775808",
-    b"1e400",
-    b"-inf",
-    b"nan",
-    b"0.1",
-    b"1.5e3",
-    b"\xff\x00\r\n",
-    b"*",
-    b"k*",
-    b"[a-",
-    b"EX",
-    b"PX",
-    b"EXAT",
-    b"PXAT",
-    b"NX",
-    b"XX",
-    b"GT",
-    b"LT",
-    b"GET",
-    b"SET",
-    b"KEEPTTL",
-    b"PERSIST",
-    b"IFEQ",
-    b"IFNE",
-    b"IFDEQ",
-    b"IFDNE",
-    b"MATCH",
-    b"COUNT",
-    b"TYPE",
-    b"string",
-    b"LEN",
-    b"IDX",
-    b"MINMATCHLEN",
-    b"WITHMATCHLEN",
-    b"BIT",
-    b"BYTE",
-    b"AND",
-    b"OR",
-    b"NOT",
-    b"DIFF",
-    b"u8",
-    b"i64",
-    b"u64",
-    b"#1",
-    b"OVERFLOW",
-    b"WRAP",
-    b"SAT",
-    b"FAIL",
-    b"INCRBY",
-    b"REPLACE",
-    b"DB",
-    b"quorum",
-    b"linearizable",
-    b"default",
-    b"somebody",
-    b"on",
-    b">word",
-    b"~k*",
-    b"+@all",
-    b"return redis.call('get', KEYS[1])",
-];
+/// The arguments to draw from, separated by `|`.
+const WORDS: &[u8] = b"k|{t}a|{t}b|key:1|key:2|key:3|other||\
+    0|1|2|-1|7|100|1000|65536|9223372036854775807|-9223372036854775808|9223372036854775808|\
+    1e400|-inf|nan|0.1|1.5e3|\xff\x00\r\n|*|k*|[a-|\
+    EX|PX|EXAT|PXAT|NX|XX|GT|LT|GET|SET|KEEPTTL|PERSIST|IFEQ|IFNE|IFDEQ|IFDNE|\
+    MATCH|COUNT|TYPE|string|LEN|IDX|MINMATCHLEN|WITHMATCHLEN|\
+    BIT|BYTE|AND|OR|NOT|DIFF|u8|i64|u64|#1|OVERFLOW|WRAP|SAT|FAIL|INCRBY|\
+    REPLACE|DB|quorum|linearizable|default|somebody|on|>word|~k*|+@all|\
+    return redis.call('get', KEYS[1])";
 
 /// A command's name, split into command and subcommand, and its arity. A negative arity is a
 /// minimum.
@@ -118,12 +49,13 @@ fn known(commands: &Value, found: &mut Vec<Known>) {
 }
 
 fn request(rng: &mut Rng, known: &[Known]) -> Vec<Vec<u8>> {
-    let (name, arity) = rng.choice(known).expect("there are some");
+    let (name, arity) = rng.choice(known).expect("the list is not empty");
     let mut words: Vec<Vec<u8>> = name.iter().map(|word| word.as_bytes().to_vec()).collect();
-    let least = usize::try_from(arity.unsigned_abs()).expect("a few");
+    let least = usize::try_from(arity.unsigned_abs()).expect("the arity is small");
     let more = if *arity < 0 || rng.u8(..20) == 0 { rng.usize(..5) } else { 0 };
+    let pool: Vec<&[u8]> = WORDS.split(|byte| *byte == b'|').collect();
     while words.len() < least + more {
-        let word = rng.choice(WORDS).expect("there are some");
+        let word = rng.choice(&pool).expect("the list is not empty");
         // Occasionally use a very long argument.
         words.push(if rng.u8(..200) == 0 { word.repeat(10_000) } else { word.to_vec() });
     }
@@ -133,11 +65,7 @@ fn request(rng: &mut Rng, known: &[Known]) -> Vec<Vec<u8>> {
 /// Sends random requests on one connection and waits until it closes.
 fn ask(node: &Node, rng: &mut Rng, known: &[Known]) -> Result<(), String> {
     let requests: Vec<_> = (0..rng.usize(1..60)).map(|_| request(rng, known)).collect();
-    let mut asked = Vec::new();
-    for words in &requests {
-        let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-        asked.extend(encode(&words));
-    }
+    let asked: Vec<u8> = requests.iter().flat_map(|words| encode(words)).collect();
     let connection = Client::connect(node.address);
     let (mut socket, mut said) = (connection.stream(), Vec::new());
     // The connection may close before everything is sent, because `QUIT` is among the commands.
@@ -147,12 +75,10 @@ fn ask(node: &Node, rng: &mut Rng, known: &[Known]) -> Result<(), String> {
     if !is_silent && node.engine.handle().blocking().stats().is_ok() {
         return Ok(());
     }
-    let shown = requests.iter().map(|words| {
-        let words = words
-            .iter()
-            .map(|word| String::from_utf8_lossy(&word[..word.len().min(40)]).into_owned());
-        words.collect::<Vec<_>>().join(" ")
-    });
+    let preview =
+        |word: &Vec<u8>| String::from_utf8_lossy(&word[..word.len().min(40)]).into_owned();
+    let shown =
+        requests.iter().map(|words| words.iter().map(preview).collect::<Vec<_>>().join(" "));
     Err(shown.collect::<Vec<_>>().join("\n"))
 }
 
@@ -185,8 +111,9 @@ fn fuzz_admin_port_keeps_serving() {
     let program = Program::start(&["--admin-auth", "true"]);
     let mut rng = Rng::with_seed(7);
     for _ in 0..400 {
-        let pieces = (0..rng.usize(1..12)).map(|_| rng.choice(PIECES).expect("there are some"));
-        let mut socket = TcpStream::connect(program.admin).expect("it listens");
+        let pieces =
+            (0..rng.usize(1..12)).map(|_| rng.choice(PIECES).expect("the list is not empty"));
+        let mut socket = TcpStream::connect(program.admin).expect("the node is listening");
         // The request may be rejected before it is complete.
         let _ = socket.write_all(pieces.collect::<String>().as_bytes());
         let _ = socket.shutdown(Shutdown::Write);
@@ -202,15 +129,13 @@ fn fuzz_each_client_request_is_answered() {
     let first = if times == 1 { 0 } else { fastrand::u64(..) };
     for round in first..first.saturating_add(8 * times) {
         let mut rng = Rng::with_seed(round);
-        let options = with(builder(SHAPES[rng.usize(..SHAPES.len())]), "max_value", "1MiB");
-        let node = Node::open(with(options, "max_memory", "256MiB"));
+        let shape = SHAPES[rng.usize(..SHAPES.len())];
+        let node = start_node(shape, &[("max_value", "1MiB"), ("max_memory", "256MiB")]);
         let mut commands = Vec::new();
         known(&node.connect().ask("COMMAND"), &mut commands);
         for connection in 0..60 {
             if let Err(asked) = ask(&node, &mut rng, &commands) {
-                panic!(
-                    "round {round}, connection {connection}: no end, or no node, after\n{asked}"
-                );
+                panic!("round {round}, connection {connection}: hang or crash after\n{asked}");
             }
         }
         node.stop();

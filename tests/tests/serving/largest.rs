@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, encode, ok};
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::{despite_stalls, until};
+
+use crate::support::{pong, start_node};
 
 /// More keys than a command handles in one step.
 const KEY_COUNT: usize = 257;
@@ -56,7 +58,7 @@ fn many_keys_are_answered_at_lowest_bounds() {
     let bounds = [("output_limit", "64KiB"), ("waiting_limit", "1MiB"), ("input_limit", "1MiB")];
     for shape in SHAPES {
         for (name, lowest) in bounds {
-            let node = Node::open(with(builder(shape), name, lowest));
+            let node = start_node(shape, &[(name, lowest)]);
             let mut client = node.connect();
             // A limit must not keep accounting for a large value, or for one that was rejected.
             let large = "v".repeat(700_000);
@@ -70,18 +72,18 @@ fn many_keys_are_answered_at_lowest_bounds() {
 
 /// Returns how many replies another client receives while `work` runs.
 fn served_during(node: &Node, work: impl FnOnce()) -> usize {
-    let (is_over, count) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let (is_done, count) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut other = node.connect();
-            while !is_over.load(Ordering::Relaxed) {
+            while !is_done.load(Ordering::Relaxed) {
                 assert_eq!(other.ask("GET none"), Value::Null);
                 count.fetch_add(1, Ordering::Relaxed);
             }
         });
-        until("it is connected", || count.swap(0, Ordering::Relaxed) > 0);
+        until("the other client is served", || count.swap(0, Ordering::Relaxed) > 0);
         let done = catch_unwind(AssertUnwindSafe(work));
-        is_over.store(true, Ordering::Relaxed);
+        is_done.store(true, Ordering::Relaxed);
         done.unwrap_or_else(|panic| resume_unwind(panic));
     });
     count.into_inner()
@@ -179,6 +181,6 @@ fn slow_keyless_requests_of_transactions_are_bounded() {
     let replies = node.connect().exec(&requests).expect("nothing is watched");
     assert!(matches!(replies[0], Value::Array(_)));
     assert!(matches!(&replies[19_999], Value::Error(text) if text.starts_with(b"ERR not run")));
-    assert_eq!(replies[20_000..], [Value::Simple(b"PONG".to_vec()), Value::Integer(1)]);
+    assert_eq!(replies[20_000..], [pong(), Value::Integer(1)]);
     node.stop();
 }

@@ -22,6 +22,7 @@ mod slots;
 mod slow_clients;
 mod sockets;
 mod subscriptions;
+mod support;
 mod tls;
 mod transactions;
 mod users;

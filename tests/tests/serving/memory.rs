@@ -1,11 +1,15 @@
 //! A node at its memory limit, and a node after a flush.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, ok};
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::client::{Client, ok, sentence};
+use gridkv_tests::data::on_disk;
+use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::program::Program;
 use gridkv_tests::until;
 
+use crate::support::start_node;
+
+/// Writes batches of 1,000 keys.
 fn fill(client: &mut Client, thousands: usize, value: &str) {
     for thousand in 0..thousands {
         let pairs = (0..1_000).flat_map(|it| [format!("{thousand}:{it}"), value.to_owned()]);
@@ -17,8 +21,7 @@ fn fill(client: &mut Client, thousands: usize, value: &str) {
 #[test]
 fn full_cache_accepts_large_values_and_transactions() {
     for shape in SHAPES {
-        let bounded = with(with(builder(shape), "storage", "memory"), "max_memory", "4MiB");
-        let node = Node::open(with(bounded, "eviction", "allkeys-lru"));
+        let node = start_node(shape, &[("max_memory", "4MiB"), ("eviction", "allkeys-lru")]);
         let (mut client, large) = (node.connect(), "v".repeat(150_000));
         fill(&mut client, 80, "thirty-two bytes are this value.");
         assert_eq!(client.call(&["SET", "a", &large]), ok());
@@ -39,7 +42,7 @@ fn idle_node_releases_flushed_memory() {
     fill(&mut client, 150, &"v".repeat(1_000));
     let full = program.resident_bytes();
     assert_eq!(client.ask("FLUSHALL"), ok());
-    until("the memory is given back", || program.resident_bytes() + (100 << 20) < full);
+    until("the memory is released", || program.resident_bytes() + (100 << 20) < full);
 }
 
 #[test]
@@ -68,8 +71,7 @@ fn transaction_evicts_none_of_its_keys() {
 #[test]
 fn volatile_eviction_spares_hashes_without_a_ttl() {
     for policy in ["volatile-lru", "volatile-lfu", "volatile-random", "volatile-ttl"] {
-        let bounded = with(with(builder(SHAPES[0]), "storage", "memory"), "max_memory", "1MiB");
-        let node = Node::open(with(bounded, "eviction", policy));
+        let node = start_node(SHAPES[0], &[("max_memory", "1MiB"), ("eviction", policy)]);
         let (mut client, value) = (node.connect(), "v".repeat(4_000));
         for number in 0..20 {
             client.ask(&format!("HSETEX keep{number} EX 500 FIELDS 1 f {value}"));
@@ -94,8 +96,10 @@ fn volatile_eviction_spares_hashes_without_a_ttl() {
 #[test]
 fn transaction_memory_is_bounded() {
     for shape in SHAPES {
-        let bounded = with(with(builder(shape), "storage", "memory"), "max_memory", "32MiB");
-        let node = Node::open(with(with(bounded, "eviction", "lru"), "max_value", "1MiB"));
+        let node = start_node(
+            shape,
+            &[("max_memory", "32MiB"), ("eviction", "lru"), ("max_value", "1MiB")],
+        );
         let mut client = node.connect();
         client.ask("SETRANGE source 999999 x");
         let keys: Vec<String> = (0..20).map(|number| format!("k{number}")).collect();
@@ -112,7 +116,7 @@ fn transaction_memory_is_bounded() {
                 |key| template.iter().map(|it| if *it == "KEY" { key } else { *it }).collect();
             let requests: Vec<Vec<&str>> = keys.iter().map(|key| request(key.as_str())).collect();
             let requests: Vec<&[&str]> = requests.iter().map(Vec::as_slice).collect();
-            let refusal = gridkv_tests::client::sentence(&client.try_exec(&requests));
+            let refusal = sentence(&client.try_exec(&requests));
             assert!(refusal.contains("OOM the transaction needs more"), "{template:?}: {refusal}");
             assert_eq!(client.ask("DBSIZE"), Value::Integer(1));
             assert!(client.exec(&requests[..3]).is_some());
@@ -125,14 +129,13 @@ fn transaction_memory_is_bounded() {
 #[test]
 fn transaction_reply_is_bounded() {
     for shape in SHAPES {
-        let bounded = with(with(builder(shape), "storage", "memory"), "max_memory", "16MiB");
-        let node = Node::open(with(bounded, "max_value", "1MiB"));
+        let node = start_node(shape, &[("max_memory", "16MiB"), ("max_value", "1MiB")]);
         let mut client = node.connect();
         client.ask("SETRANGE source 999999 x");
         for read in [&["GET", "source"][..], &["EVAL", "return ('x'):rep(1e6)", "1", "source"]] {
             let mut requests = vec![read; 24];
             requests.push(&["SET", "{source}written", "1"]);
-            let refusal = gridkv_tests::client::sentence(&client.try_exec(&requests));
+            let refusal = sentence(&client.try_exec(&requests));
             assert!(
                 refusal.contains("OOM the reply of the transaction"),
                 "{read:?}: {refusal:.80}"
@@ -147,8 +150,7 @@ fn transaction_reply_is_bounded() {
 /// Only the last value of a key counts towards the limit, in both transactions and scripts.
 #[test]
 fn rewritten_values_count_once() {
-    let bounded = with(with(builder(SHAPES[0]), "storage", "memory"), "max_memory", "2MiB");
-    let node = Node::open(with(bounded, "max_value", "64KiB"));
+    let node = start_node(SHAPES[0], &[("max_memory", "2MiB"), ("max_value", "64KiB")]);
     let mut client = node.connect();
     assert!(client.exec(&[&["SETRANGE", "k", "60000", "x"][..]; 100]).is_some());
     let rewrite = "for i = 1, 40 do redis.call('SETRANGE', KEYS[1], 60000, i % 10) end";
@@ -164,10 +166,9 @@ fn rewritten_values_count_once() {
 #[test]
 fn transaction_above_a_segment_names_the_limit() {
     let place = tempfile::tempdir().unwrap();
-    let node =
-        Node::open(with(gridkv_tests::data::on_disk(SHAPES[0], place.path()), "segment", "1MiB"));
+    let node = Node::open(with(on_disk(SHAPES[0], place.path()), "segment", "1MiB"));
     let requests = ["{t}a", "{t}b", "{t}c"].map(|key| ["SETRANGE", key, "400000", "x"]);
     let refusal = node.connect().try_exec(&requests.each_ref().map(|it| &it[..]));
-    assert!(gridkv_tests::client::sentence(&refusal).contains("log segment"), "{refusal:?}");
+    assert!(sentence(&refusal).contains("log segment"), "{refusal:?}");
     node.stop();
 }

@@ -1,9 +1,11 @@
 //! Pub/sub on a single node.
 
-use gridkv_tests::client::{Client, End, encode, ok, text};
+use gridkv_tests::client::{End, encode, ok, text};
 use gridkv_tests::data::on_disk;
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::until;
+
+use crate::support::{info, start_node};
 
 #[test]
 fn messages_reach_all_cores_in_order() {
@@ -12,10 +14,8 @@ fn messages_reach_all_cores_in_order() {
         let mut subscribers = [(); 4].map(|()| node.connect());
         subscribers[1].ask("HELLO 3");
         for subscriber in &mut subscribers {
-            assert_eq!(
-                [subscriber.say("SUBSCRIBE a b"), subscriber.heard()],
-                ["subscribe a 1", "subscribe b 2"]
-            );
+            assert_eq!(subscriber.say("SUBSCRIBE a b"), "subscribe a 1");
+            assert_eq!(subscriber.heard(), "subscribe b 2");
         }
         let mut publisher = node.connect();
         let channel = |number: usize| ["a", "a", "b"][number % 3];
@@ -27,7 +27,7 @@ fn messages_reach_all_cores_in_order() {
             subscribers.iter_mut().for_each(|it| assert_eq!(it.heard(), expected));
         }
         drop(subscribers);
-        until("they are forgotten", || publisher.say("PUBSUB CHANNELS").is_empty());
+        until("the subscriptions are removed", || publisher.say("PUBSUB CHANNELS").is_empty());
         node.stop();
     }
 }
@@ -55,11 +55,8 @@ fn channels_patterns_and_shard_channels_are_separate() {
     let expected =
         ["message news 1", "pmessage n* news 1", "smessage news 2", "pmessage n* nothing 4"];
     assert_eq!([(); 4].map(|()| subscriber.heard()), expected);
-    assert!(
-        client
-            .ask_error(&format!("PUBLISH {} x", "c".repeat(70_000)))
-            .contains("exceeds the limit")
-    );
+    let error = client.ask_error(&format!("PUBLISH {} x", "c".repeat(70_000)));
+    assert!(error.contains("exceeds the limit"));
     assert_eq!(client.say("CLIENT KILL TYPE pubsub"), "1");
     node.stop();
 }
@@ -110,19 +107,17 @@ fn message_never_splits_a_long_reply() {
 
 #[test]
 fn slow_subscriber_is_cut_off_alone() {
-    let node = Node::open(with(builder(SHAPES[1]), "output_limit", "1MiB"));
+    let node = start_node(SHAPES[1], &[("output_limit", "1MiB")]);
     let (mut slow, mut quick, mut publisher) = (node.connect(), node.connect(), node.connect());
     slow.ask("SUBSCRIBE c");
     quick.ask("SUBSCRIBE c");
     let publish = format!("PUBLISH c {}", "m".repeat(100_000));
-    until("who does not read is cut off", || {
+    until("the slow subscriber is disconnected", || {
         let count = publisher.say(&publish);
         assert_eq!(quick.heard().len(), publish.len());
         count == "1"
     });
-    assert!(
-        text(&publisher.ask("INFO stats")).contains("client_output_buffer_limit_disconnections:1")
-    );
+    assert_eq!(info(&mut publisher, "client_output_buffer_limit_disconnections"), 1);
     node.stop();
 }
 
@@ -135,16 +130,11 @@ fn users_have_only_their_channels() {
     for request in
         ["PUBLISH other m", "SPUBLISH other m", "SUBSCRIBE app:1 other", "PSUBSCRIBE app:1*"]
     {
-        assert_eq!(
-            app.ask_error(request),
-            "NOPERM No permissions to access a channel",
-            "{request}"
-        );
+        let error = app.ask_error(request);
+        assert_eq!(error, "NOPERM No permissions to access a channel", "{request}");
     }
-    assert!(
-        text(&app.call(&["EVAL", "return redis.call('PUBLISH', 'other', 'm')", "0"]))
-            .contains("a channel")
-    );
+    let reply = app.call(&["EVAL", "return redis.call('PUBLISH', 'other', 'm')", "0"]);
+    assert!(text(&reply).contains("a channel"));
     assert_eq!(subscriber.say("PSUBSCRIBE app:*"), "psubscribe app:* 1");
     assert_eq!(app.say("PUBLISH app:1 m"), "1");
     assert_eq!(subscriber.heard(), "pmessage app:* app:1 m");
@@ -163,7 +153,7 @@ fn slow_subscribers_delay_no_other_channel() {
     for (subscribe, publish) in
         [("SUBSCRIBE a", "PUBLISH"), ("PSUBSCRIBE a*", "PUBLISH"), ("SSUBSCRIBE a", "SPUBLISH")]
     {
-        let node = Node::open(with(builder(SHAPES[0]), "waiting_limit", "8MiB"));
+        let node = start_node(SHAPES[0], &[("waiting_limit", "8MiB")]);
         let mut slow = [(); 4].map(|()| node.connect());
         slow.iter_mut().for_each(|it| drop(it.ask(subscribe)));
         let (mut other, mut publisher) = (node.connect(), node.connect());
@@ -187,17 +177,10 @@ fn slow_subscribers_delay_no_other_channel() {
     }
 }
 
-fn info(client: &mut Client, name: &str) -> usize {
-    let all = text(&client.ask("INFO"));
-    let value = all.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    value.expect("the field exists").trim().parse().expect("a number")
-}
-
 /// A client cannot keep its backlog by unsubscribing.
 #[test]
 fn shared_backlog_limit_cuts_off_its_holders() {
-    let small = with(with(builder(SHAPES[0]), "waiting_limit", "32MiB"), "max_value", "1MiB");
-    let node = Node::open(small);
+    let node = start_node(SHAPES[0], &[("waiting_limit", "32MiB"), ("max_value", "1MiB")]);
     let (mut quick, mut publisher) = (node.connect(), node.connect());
     quick.ask("PSUBSCRIBE *");
     let mut holders = Vec::new();

@@ -6,33 +6,27 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{bulk, ok, text};
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::client::{bulk, ok, sentence, text};
+use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::program::{command, page, run};
 use gridkv_tests::until;
+
+use crate::support::start_node;
 
 /// Returns the rows of a reply that is an array of arrays.
 fn rows(value: &Value) -> Vec<Vec<String>> {
     let Value::Array(rows) = value else { panic!("rows are expected, not {value:?}") };
     let row = |row: &Value| match row {
-        Value::Array(cells) => cells.iter().map(shown).collect(),
-        other => vec![shown(other)],
+        Value::Array(cells) => cells.iter().map(sentence).collect(),
+        other => vec![sentence(other)],
     };
     rows.iter().map(row).collect()
-}
-
-fn shown(value: &Value) -> String {
-    match value {
-        Value::Integer(number) => number.to_string(),
-        Value::Array(cells) => cells.iter().map(shown).collect::<Vec<_>>().join(" "),
-        other => text(other),
-    }
 }
 
 #[test]
 fn requests_are_counted_once_across_cores() {
     for shape in SHAPES {
-        let node = Node::open(with(builder(shape), "admin", "127.0.0.1:0"));
+        let node = start_node(shape, &[("admin", "127.0.0.1:0")]);
         let mut client = node.connect();
         let keys = node.key_of_each_shard();
         for _ in 0..10 {
@@ -53,8 +47,8 @@ fn requests_are_counted_once_across_cores() {
         }
         let latencies = text(&client.ask("INFO latencystats"));
         assert!(latencies.contains("latency_percentiles_usec_get:p50="), "{latencies}");
-        assert!(!text(&client.ask("INFO")).contains("cmdstat_"), "it is for those who ask for it");
-        let histogram = shown(&client.ask("LATENCY HISTOGRAM mget"));
+        assert!(!text(&client.ask("INFO")).contains("cmdstat_"), "not a default section");
+        let histogram = client.say("LATENCY HISTOGRAM mget");
         assert!(histogram.starts_with("mget calls 10 histogram_usec "), "{histogram}");
         assert!(histogram.ends_with(" 10"), "the last bucket has all: {histogram}");
         let (_, metrics) = page(node.engine.admin_address().unwrap(), "/metrics");
@@ -66,7 +60,6 @@ fn requests_are_counted_once_across_cores() {
     }
 }
 
-/// Requests that wait for a stalled core appear in the slow log.
 #[test]
 fn slow_log_shows_waits_for_stalled_core() {
     let node = Node::on_two_cores();
@@ -80,7 +73,7 @@ fn slow_log_shows_waits_for_stalled_core() {
     let mut clients = [node.connect(), node.connect(), node.connect()];
     for key in &keys {
         assert_eq!(clients[0].ask("SLOWLOG RESET"), ok());
-        let is_over = AtomicBool::new(false);
+        let is_done = AtomicBool::new(false);
         let mut found = None;
         std::thread::scope(|scope| {
             scope.spawn(|| {
@@ -88,8 +81,10 @@ fn slow_log_shows_waits_for_stalled_core() {
                 // A failure below is only reported once this thread has exited, so bound its run
                 // time.
                 let deadline = std::time::Instant::now() + 2 * gridkv_tests::DEADLINE;
-                while !is_over.load(Ordering::Relaxed) && std::time::Instant::now() < deadline {
-                    store.run_on(key, move |_| std::thread::sleep(long)).expect("it runs");
+                while !is_done.load(Ordering::Relaxed) && std::time::Instant::now() < deadline {
+                    store
+                        .run_on(key, move |_| std::thread::sleep(long))
+                        .expect("the core is running");
                 }
             });
             until("a wait was recorded", || {
@@ -100,9 +95,9 @@ fn slow_log_shows_waits_for_stalled_core() {
                 found = entries.find(|row| row[3] == format!("GET {key}"));
                 found.is_some()
             });
-            is_over.store(true, Ordering::Relaxed);
+            is_done.store(true, Ordering::Relaxed);
         });
-        let found = found.expect("it was waited for");
+        let found = found.expect("the entry was found");
         assert!(found[2].parse::<u128>().unwrap() > 10_000, "{found:?}");
         assert!(found[4].starts_with("127.0.0.1:"), "{found:?}");
         assert_eq!(clients[0].ask("SLOWLOG RESET"), ok());
@@ -131,12 +126,11 @@ fn large_requests_and_replies_are_remembered() {
         assert_eq!(client.call(&["SET", key, &value]), ok());
         assert_eq!(client.call(&["GET", key]), bulk(&value));
         assert_eq!(client.call(&["GET", "absent"]), Value::Null);
-        for (kind, name, least) in [("large-request", "SET", 2_000), ("large-reply", "GET", 2_000)]
-        {
+        for (kind, name) in [("large-request", "SET"), ("large-reply", "GET")] {
             let entries = rows(&client.ask(&format!("COMMANDLOG GET -1 {kind}")));
             assert_eq!(entries.len(), 1, "{entries:?}");
             assert!(entries[0][3].starts_with(&format!("{name} {key}")), "{entries:?}");
-            assert!(entries[0][2].parse::<usize>().unwrap() > least, "{entries:?}");
+            assert!(entries[0][2].parse::<usize>().unwrap() > value.len(), "{entries:?}");
             assert_eq!(client.ask(&format!("COMMANDLOG RESET {kind}")), ok());
             assert_eq!(client.ask(&format!("COMMANDLOG LEN {kind}")), Value::Integer(0));
         }
@@ -166,7 +160,7 @@ fn hot_and_large_keys_are_named() {
         assert_eq!(large.len(), node.key_of_each_shard().len(), "{large:?}");
         assert!(large.iter().all(|row| row[1].parse::<usize>().unwrap() >= 5_000));
         assert_eq!(client.ask("FLUSHALL"), ok());
-        assert!(rows(&client.ask("GRIDKV BIGKEYS")).is_empty(), "they are gone");
+        assert!(rows(&client.ask("GRIDKV BIGKEYS")).is_empty(), "all are removed");
         node.stop();
     }
 }
@@ -175,13 +169,13 @@ fn hot_and_large_keys_are_named() {
 fn next_event(lines: &mut impl Iterator<Item = std::io::Result<String>>) -> serde_json::Value {
     let mut data = lines.by_ref().map(|line| line.expect("the stream continues"));
     let data = data.find_map(|line| line.strip_prefix("data: ").map(str::to_owned));
-    serde_json::from_str(&data.expect("an event")).expect("it is JSON")
+    serde_json::from_str(&data.expect("an event")).expect("the event is JSON")
 }
 
 /// The status page loads no external resources and receives live updates.
 #[test]
 fn status_page_is_self_contained_and_live() {
-    let node = Node::open(with(builder(SHAPES[1]), "admin", "127.0.0.1:0"));
+    let node = start_node(SHAPES[1], &[("admin", "127.0.0.1:0")]);
     let admin = node.engine.admin_address().unwrap();
     let (status, text) = page(admin, "/");
     assert_eq!(status, 200);

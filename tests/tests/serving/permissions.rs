@@ -253,9 +253,7 @@ fn read_only_scripts_write_nothing() {
     let refusal = "ERR Write commands are not allowed from read-only scripts";
     for words in [["EVAL_RO", script], ["EVALSHA_RO", &digest]] {
         let reply = client.call(&[&words[..], &["1", "k"]].concat());
-        assert!(
-            matches!(&reply, Value::Error(it) if text(&Value::Bulk(it.clone())).starts_with(refusal))
-        );
+        assert!(matches!(&reply, Value::Error(error) if error.starts_with(refusal.as_bytes())));
     }
     assert_eq!(client.ask("EXISTS k"), Value::Integer(0));
     assert_eq!(client.call(&["EVALSHA", &digest, "1", "k"]), ok());
@@ -264,7 +262,7 @@ fn read_only_scripts_write_nothing() {
 
 #[test]
 fn client_kill_selects_by_user() {
-    let node = Node::open(builder(SHAPES[1]));
+    let node = Node::on_two_cores();
     let (mut admin, mut plain, mut alice) = (node.connect(), node.connect(), node.connect());
     admin.ask("ACL SETUSER alice on nopass +@all");
     alice.ask("AUTH alice any");

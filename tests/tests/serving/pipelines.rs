@@ -3,10 +3,12 @@
 
 use fastrand::Rng;
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, End, bulk, encode, ok, value};
+use gridkv_tests::client::{Client, End, bulk, encode, ok, text};
 use gridkv_tests::model::{Model, any_value, request};
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::node::{Node, SHAPES};
 use gridkv_tests::seed;
+
+use crate::support::start_node;
 
 /// Sends random requests in chunks of random length from another thread, and compares each reply
 /// with the model.
@@ -14,7 +16,7 @@ fn run_pipeline(node: &Node, rng: &mut Rng, model: &mut Model, count: usize) {
     let requests: Vec<_> = (0..count).map(|_| request(rng, 60)).collect();
     let bytes: Vec<u8> = requests.iter().flat_map(|words| encode(words)).collect();
     let mut client = node.connect();
-    let writer = client.stream().try_clone().expect("a descriptor is free");
+    let mut send = client.sender();
     let mut pieces = Vec::new();
     let mut at = 0;
     while at < bytes.len() {
@@ -23,11 +25,7 @@ fn run_pipeline(node: &Node, rng: &mut Rng, model: &mut Model, count: usize) {
         pieces.push(bytes[at..at + len].to_vec());
         at += len;
     }
-    let sender = std::thread::spawn(move || {
-        for piece in pieces {
-            std::io::Write::write_all(&mut (&writer), &piece).expect("the node reads");
-        }
-    });
+    let sender = std::thread::spawn(move || pieces.iter().for_each(|chunk| send(chunk)));
     for (index, words) in requests.iter().enumerate() {
         let reply = client.reply();
         let expected = model.answer(words);
@@ -107,7 +105,7 @@ fn request_may_be_split_anywhere() {
 /// A client that has shut down its sending side receives all replies, followed by end of stream.
 #[test]
 fn half_closed_client_gets_all_replies() {
-    let node = Node::open(with(builder(SHAPES[1]), "debug_commands", "true"));
+    let node = start_node(SHAPES[1], &[("debug_commands", "true")]);
     let many: Vec<String> = (0..3_000).map(|number| format!("key:{number}")).collect();
     let all = |name: &str| -> Vec<u8> {
         encode(&std::iter::once(name).chain(many.iter().map(String::as_str)).collect::<Vec<_>>())
@@ -194,12 +192,7 @@ fn scan_returns_each_key_once_for_any_count() {
     for shape in SHAPES {
         let node = Node::start(shape);
         let mut client = node.connect();
-        for number in 0..2_000 {
-            client.send(&["SET", &format!("key:{number}"), "value"]);
-        }
-        for _ in 0..2_000 {
-            assert_eq!(client.reply(), ok());
-        }
+        client.fill(2_000);
         for (options, expected) in [
             ("COUNT 1", 2_000),
             ("COUNT 7", 2_000),
@@ -220,18 +213,15 @@ fn scan_returns_each_key_once_for_any_count() {
     }
 }
 
-fn scan_all(client: &mut Client, options: &str) -> Vec<Vec<u8>> {
+fn scan_all(client: &mut Client, options: &str) -> Vec<String> {
     let mut found = Vec::new();
     let mut cursor = "0".to_owned();
     loop {
-        client.send(&format!("SCAN {cursor} {options}").split(' ').collect::<Vec<_>>());
-        let Value::Array(reply) = value(&client.reply_bytes()) else { panic!("an array") };
-        let [Value::Bulk(next), Value::Array(keys)] = &reply[..] else { panic!("a pair") };
-        for key in keys {
-            let Value::Bulk(key) = key else { panic!("a key") };
-            found.push(key.clone());
-        }
-        cursor = String::from_utf8(next.clone()).expect("a number");
+        let reply = client.ask(&format!("SCAN {cursor} {options}"));
+        let Value::Array(reply) = reply else { panic!("an array") };
+        let [next, Value::Array(keys)] = &reply[..] else { panic!("a cursor and keys") };
+        found.extend(keys.iter().map(text));
+        cursor = text(next);
         if cursor == "0" {
             return found;
         }

@@ -4,21 +4,21 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use gridkv_core::resp::Value;
 use gridkv_tests::DEADLINE;
 use gridkv_tests::client::{Client, encode, ok};
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::node::SHAPES;
 use gridkv_tests::program::{Program, command, run};
 
+use crate::support::{pong, start_node};
 use crate::users::own_address;
 
 /// Returns the status code of the response to a request with these headers.
 fn status(admin: SocketAddr, line: &str, headers: &str) -> String {
     let mut stream = TcpStream::connect(admin).expect("the admin port is open");
-    stream.set_read_timeout(Some(DEADLINE)).expect("a time");
-    write!(stream, "{line} HTTP/1.1\r\n{headers}\r\n").expect("it reads");
+    stream.set_read_timeout(Some(DEADLINE)).expect("the timeout is valid");
+    write!(stream, "{line} HTTP/1.1\r\n{headers}\r\n").expect("the request is sent");
     let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("it answers");
+    stream.read_to_string(&mut answer).expect("the response arrives");
     answer.split(' ').nth(1).unwrap_or_default().to_owned()
 }
 
@@ -75,7 +75,7 @@ fn admin_action_is_logged_with_its_user() {
     // `default:secret`
     let credentials = "Authorization: Basic ZGVmYXVsdDpzZWNyZXQ=\r\n";
     status(program.admin, "POST /repair", credentials);
-    gridkv_tests::until("the order is logged", || {
+    gridkv_tests::until("the request is logged", || {
         program.read_log();
         program.lines.iter().any(|line| line.contains("default at 127.0.0.1 requested repair"))
     });
@@ -84,19 +84,16 @@ fn admin_action_is_logged_with_its_user() {
 #[test]
 fn open_admin_port_answers_local_clients_only() {
     let Some(ip) = own_address() else {
-        return gridkv_tests::process::say("no address but loopback: protected mode is not tried");
+        return gridkv_tests::process::say("no external address: skipping protected mode");
     };
     let mut program = Program::launch_on(command(&[]), ip, &[]);
     program.wait_until_ready().unwrap();
-    let (near, far) = ("GET /healthz", "GET /status");
-    assert_eq!(
-        (status(program.admin, near, ""), status(program.admin, far, "")),
-        ("200".into(), "403".into())
-    );
+    assert_eq!(status(program.admin, "GET /healthz", ""), "200");
+    assert_eq!(status(program.admin, "GET /status", ""), "403");
     assert_eq!(status(program.admin, "POST /drain", ""), "403");
     let mut program = Program::launch_on(command(&[]), ip, &["--protected-mode", "no"]);
     program.wait_until_ready().unwrap();
-    assert_eq!(status(program.admin, far, ""), "200");
+    assert_eq!(status(program.admin, "GET /status", ""), "200");
 }
 
 /// Sending an occasional byte does not keep a connection to the admin port open.
@@ -106,20 +103,19 @@ fn slow_request_to_admin_port_is_cut_off() {
     let mut slow = TcpStream::connect(program.admin).unwrap();
     slow.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
     let mut sent = 0;
-    gridkv_tests::until("it is cut off", || {
+    gridkv_tests::until("the connection is closed", || {
         let is_sent = slow.write_all(b"G").is_ok();
         sent += usize::from(is_sent);
         !is_sent || matches!(slow.read(&mut [0; 64]), Ok(0))
     });
-    assert!(sent > 1, "it may take its time");
+    assert!(sent > 1, "the first byte does not close the connection");
 }
 
 /// Input buffered for unauthenticated connections is accounted separately from that of
 /// authenticated clients.
 #[test]
 fn unauthenticated_input_disconnects_no_authenticated_client() {
-    let options = with(builder(SHAPES[0]), "input_limit", "4MiB");
-    let node = Node::open(with(options, "password", "secret"));
+    let node = start_node(SHAPES[0], &[("input_limit", "4MiB"), ("password", "secret")]);
     let login = || {
         let mut client = node.connect();
         assert_eq!(client.ask("AUTH secret"), ok());
@@ -146,7 +142,7 @@ fn unauthenticated_input_disconnects_no_authenticated_client() {
         connection.stream().set_read_timeout(Some(Duration::from_millis(50))).ok()?;
         connection.try_reply_bytes().ok()
     });
-    let cut = String::from_utf8(cut.expect("some of them are cut off")).unwrap();
+    let cut = String::from_utf8(cut.expect("some clients are disconnected")).unwrap();
     assert!(cut.contains("unauthenticated clients"), "{cut}");
     for client in &mut clients {
         client.send_raw(second);
@@ -157,8 +153,7 @@ fn unauthenticated_input_disconnects_no_authenticated_client() {
 
 #[test]
 fn unauthenticated_connections_cannot_exhaust_max_clients() {
-    let options = with(builder(SHAPES[1]), "max_clients", "40");
-    let node = Node::open(with(options, "password", "secret"));
+    let node = start_node(SHAPES[1], &[("max_clients", "40"), ("password", "secret")]);
     let mut clients = Vec::new();
     let mut unauthenticated = Vec::new();
     for _ in 0..30 {
@@ -168,7 +163,7 @@ fn unauthenticated_connections_cannot_exhaust_max_clients() {
         clients.push(client);
     }
     for client in &mut clients {
-        assert_eq!(client.ask("PING"), Value::Simple(b"PONG".to_vec()));
+        assert_eq!(client.ask("PING"), pong());
     }
     node.stop();
 }

@@ -12,12 +12,19 @@ use gridkv_tests::program::{Ended, Program, command, page, path, run};
 use gridkv_tests::until;
 use rustix::process::Signal;
 
+use crate::support::pong;
+
 /// Returns the single error line printed by a server that failed to start.
 fn refusal(ended: &Ended) -> String {
     assert_eq!(ended.status.code(), Some(1), "{ended:?}");
     let said: Vec<&str> = ended.err.lines().filter(|it| it.starts_with("gridkv: ")).collect();
     assert_eq!(said.len(), 1, "{ended:?}");
     said[0].to_owned()
+}
+
+/// Runs `gridkv`, expects it to fail, and returns its error line.
+fn failure(args: &[&str]) -> String {
+    refusal(&run(command(args)))
 }
 
 fn config_file(text: &str) -> tempfile::NamedTempFile {
@@ -35,10 +42,7 @@ fn cli_subcommand_sends_commands() {
     assert_eq!(ask(&["--level", "one", "GET", "a"]).out, "\"x y\"\n");
     let refused = ask(&["INCR", "a"]);
     assert_eq!((refused.status.code(), refused.out.starts_with("(error) ERR")), (Some(1), true));
-    assert!(
-        refusal(&run(command(&["cli", "--to", "127.0.0.1:1", "PING"])))
-            .contains("cannot connect to")
-    );
+    assert!(failure(&["cli", "--to", "127.0.0.1:1", "PING"]).contains("cannot connect to"));
 }
 
 #[test]
@@ -67,7 +71,7 @@ fn flags_override_variables_which_override_the_file() {
 fn bad_argument_lists_the_allowed_ones() {
     let file = config_file("lisen = \"127.0.0.1:0\"\n");
     let path = file.path().to_str().unwrap();
-    let said = refusal(&run(command(&["--config", path])));
+    let said = failure(&["--config", path]);
     assert!(said.contains("unknown option `lisen`") && said.contains(path), "{said}");
     assert!(said.contains("listen"), "{said}");
 
@@ -75,17 +79,17 @@ fn bad_argument_lists_the_allowed_ones() {
     variable.env("GRIDKV_LISEN", "x");
     assert!(refusal(&run(variable)).contains("`lisen` in GRIDKV_LISEN"));
 
-    let said = refusal(&run(command(&["--cores", "many"])));
+    let said = failure(&["--cores", "many"]);
     assert!(said.contains("--cores") && said.contains("whole number"), "{said}");
-    let said = refusal(&run(command(&["--eviction", "oldest"])));
+    let said = failure(&["--eviction", "oldest"]);
     assert!(said.contains("noeviction or lfu"), "{said}");
-    let said = refusal(&run(command(&["--config", "/nonexistent/file"])));
+    let said = failure(&["--config", "/nonexistent/file"]);
     assert!(said.contains("/nonexistent/file"), "{said}");
     let broken = config_file("listen = [\n");
-    refusal(&run(command(&["--config", broken.path().to_str().unwrap()])));
-    let said = refusal(&run(command(&["--listen", "off", "--admin", "off", "--storage", "tape"])));
+    failure(&["--config", broken.path().to_str().unwrap()]);
+    let said = failure(&["--listen", "off", "--admin", "off", "--storage", "tape"]);
     assert!(said.contains("tape") && said.contains("memory"), "{said}");
-    let said = refusal(&run(command(&["--cores", "1000", "--listen", "off", "--admin", "off"])));
+    let said = failure(&["--cores", "1000", "--listen", "off", "--admin", "off"]);
     assert!(said.contains("cores") && said.contains("may use only"), "{said}");
 
     let ended = run(command(&["--lisen", "x"]));
@@ -98,12 +102,12 @@ fn bad_argument_lists_the_allowed_ones() {
 fn port_in_use_is_reported_with_remedy() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
-    let said = refusal(&run(command(&["--listen", &address, "--admin", "off"])));
+    let said = failure(&["--listen", &address, "--admin", "off"]);
     assert!(
         said.contains(&address) && said.contains("in use") && said.contains("`listen`"),
         "{said}"
     );
-    let said = refusal(&run(command(&["--admin", &address, "--listen", "127.0.0.1:0"])));
+    let said = failure(&["--admin", &address, "--listen", "127.0.0.1:0"]);
     assert!(said.contains(&address) && said.contains("`admin`"), "{said}");
 }
 
@@ -127,7 +131,7 @@ fn sigterm_flushes_pending_replies() {
     // This command starts before the signal and is still running when it arrives.
     let mut waiting = sleeper(&program, "0.5");
     let mut idle = program.connect();
-    assert_eq!(idle.ask("PING"), Value::Simple(b"PONG".to_vec()));
+    assert_eq!(idle.ask("PING"), pong());
     program.signal(Signal::TERM);
     program.wait_for_line("stopping: sending outstanding replies to clients");
     let mut count = 0;
@@ -280,7 +284,7 @@ fn unread_log_blocks_neither_cores_nor_shutdown() {
     let mut command = command(&arguments);
     command.arg(&listen).stdin(Stdio::null()).stdout(Stdio::null()).stderr(writer);
     let mut node = Killed(command.spawn().unwrap());
-    until("it serves", || Client::try_connect(address).is_ok());
+    until("the node is listening", || Client::try_connect(address).is_ok());
     let mut client = Client::connect(address);
     let value = "v".repeat(128 << 10);
     let keys: Vec<String> = (0..8).map(|number| format!("key:{number}")).collect();
@@ -295,12 +299,12 @@ fn unread_log_blocks_neither_cores_nor_shutdown() {
     for _ in 0..4 {
         let mut client = Client::connect(address);
         assert_eq!(client.call(&["SET", "key", "value"]), ok());
-        assert_eq!(client.ask("PING"), Value::Simple(b"PONG".to_vec()));
+        assert_eq!(client.ask("PING"), pong());
     }
     let id = rustix::process::Pid::from_child(&node.0);
     rustix::process::kill_process(id, Signal::TERM).unwrap();
     let mut ended = None;
-    until("it ends", || {
+    until("the process exits", || {
         ended = node.0.try_wait().unwrap();
         ended.is_some()
     });
@@ -332,7 +336,7 @@ fn low_kernel_limits_are_reported_or_tolerated() {
     // Clients beyond the limit wait, and are served as soon as others leave.
     clients.drain(..150);
     for client in &mut clients {
-        assert_eq!(client.ask("PING"), Value::Simple(b"PONG".to_vec()));
+        assert_eq!(client.ask("PING"), pong());
     }
     drop(clients);
     assert_eq!(page(program.admin, "/healthz").0, 200);
@@ -365,9 +369,7 @@ fn node_serves_without_locked_memory() {
 /// Settings changed with `CONFIG SET` survive a restart after `CONFIG REWRITE`.
 #[test]
 fn rewritten_settings_survive_a_restart() {
-    let place = tempfile::tempdir().unwrap();
-    let file = place.path().join("gridkv.toml");
-    std::fs::write(&file, "# ours\nslowlog_len = 7\n").unwrap();
+    let file = config_file("# ours\nslowlog_len = 7\n").into_temp_path();
     let options = ["--config", file.to_str().unwrap()];
     let mut program = Program::start(&options);
     let mut client = program.connect();
@@ -387,9 +389,7 @@ fn rewritten_settings_survive_a_restart() {
 
 #[test]
 fn sighup_reloads_the_configuration() {
-    let place = tempfile::tempdir().unwrap();
-    let file = place.path().join("gridkv.toml");
-    std::fs::write(&file, "slowlog_len = 7\nmax_memory = \"1GiB\"\n").unwrap();
+    let file = config_file("slowlog_len = 7\nmax_memory = \"1GiB\"\n").into_temp_path();
     let mut program = Program::start(&["--config", file.to_str().unwrap()]);
     let mut client = program.connect();
     let mut value_of = |name: &str| match client.ask(&format!("CONFIG GET {name}")) {
@@ -445,9 +445,9 @@ fn supervisor_is_notified_of_the_state() {
 
 #[test]
 fn redis_options_suggest_their_equivalents() {
-    assert!(refusal(&run(command(&["--port", "7000"]))).ends_with("use --listen HOST:PORT"));
+    assert!(failure(&["--port", "7000"]).ends_with("use --listen HOST:PORT"));
     let file = config_file("# port 1\nrequirepass secret\nmaxmemory 1gb\n");
-    let said = refusal(&run(command(&["--config", file.path().to_str().unwrap()])));
+    let said = failure(&["--config", file.path().to_str().unwrap()]);
     let hints = ": for maxmemory use --max-memory SIZE; for requirepass use --password TEXT";
     assert!(said.ends_with(hints), "{said}");
 }

@@ -1,26 +1,26 @@
 //! Tests that a common client library works unmodified.
 
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::node::{Node, SHAPES};
 use redis::{Commands, Connection, ConnectionLike, ExistenceCheck, SetExpiry, SetOptions, Value};
 
-fn connect(node: &Node, options: &str) -> Connection {
-    let client = redis::Client::open(format!("redis://{options}{}", node.address));
-    client.expect("an address").get_connection().expect("a connection")
+use crate::support::start_node;
+
+fn connect(node: &Node) -> Connection {
+    let client = redis::Client::open(format!("redis://{}", node.address));
+    client.and_then(|client| client.get_connection()).expect("the node is listening")
 }
 
 #[test]
 fn rust_client_reads_and_writes() {
     let node = Node::on_two_cores();
-    let mut client = connect(&node, "");
+    let mut client = connect(&node);
     let _: () = client.set("key", "value").unwrap();
     assert_eq!(client.get::<_, String>("key").unwrap(), "value");
     assert_eq!(client.get::<_, Option<String>>("none").unwrap(), None);
     assert_eq!(client.incr::<_, _, i64>("counter", 5).unwrap(), 5);
     let _: () = client.mset(&[("a", 1), ("b", 2), ("c", 3)]).unwrap();
-    assert_eq!(
-        client.mget::<_, Vec<Option<i32>>>(&["a", "none", "c"]).unwrap(),
-        [Some(1), None, Some(3)]
-    );
+    let values: Vec<Option<i32>> = client.mget(&["a", "none", "c"]).unwrap();
+    assert_eq!(values, [Some(1), None, Some(3)]);
     let options = SetOptions::default()
         .conditional_set(ExistenceCheck::NX)
         .with_expiration(SetExpiry::EX(100))
@@ -40,7 +40,7 @@ fn rust_client_reads_and_writes() {
 #[test]
 fn pipelines_of_rust_client_are_answered_in_order() {
     let node = Node::start(SHAPES[2]);
-    let mut client = connect(&node, "");
+    let mut client = connect(&node);
     let mut pipe = redis::pipe();
     for number in 0..1_000 {
         pipe.set(format!("key:{number}"), number).ignore().get(format!("key:{number}"));
@@ -52,7 +52,7 @@ fn pipelines_of_rust_client_are_answered_in_order() {
 
 #[test]
 fn rust_client_authenticates_and_uses_resp3() {
-    let node = Node::open(with(builder(SHAPES[1]), "password", "secret"));
+    let node = start_node(SHAPES[1], &[("password", "secret")]);
     let address = format!("redis://:secret@{}/?protocol=resp3", node.address);
     let mut client = redis::Client::open(address).unwrap().get_connection().unwrap();
     let settings: Value =

@@ -32,13 +32,11 @@ fn planned_restart_loses_no_reply() {
                 let stream = TcpStream::connect(program.address).unwrap();
                 scope.spawn(move || increment(&stream, answered));
             }
-            until("clients count", || answered.load(Ordering::Relaxed) >= enough);
+            until("enough increments succeed", || answered.load(Ordering::Relaxed) >= enough);
             assert!(program.terminate().success());
         });
         program = start();
-        assert_eq!(
-            program.connect().ask("GET n"),
-            bulk(answered.load(Ordering::Relaxed).to_string())
-        );
+        let expected = answered.load(Ordering::Relaxed).to_string();
+        assert_eq!(program.connect().ask("GET n"), bulk(expected));
     }
 }

@@ -24,11 +24,8 @@ fn script_can_check_its_permissions() {
         [("'SET', 'a', 1", true), ("'SET', 'b', 1", false), ("'GET', 'a'", false)]
     {
         let script = format!("return tostring(redis.acl_check_cmd({command}))");
-        assert_eq!(
-            text(&client.call(&["EVAL", &script, "0"])),
-            is_permitted.to_string(),
-            "{command}"
-        );
+        let reply = text(&client.call(&["EVAL", &script, "0"]));
+        assert_eq!(reply, is_permitted.to_string(), "{command}");
     }
     node.stop();
 }

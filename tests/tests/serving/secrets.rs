@@ -1,7 +1,7 @@
 //! Tests that passwords and values do not appear in any diagnostic output.
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, ok, text};
+use gridkv_tests::client::{Client, ok, sentence};
 use gridkv_tests::program::Program;
 use gridkv_tests::until;
 
@@ -69,7 +69,7 @@ fn secrets_are_in_no_log_or_page() {
     ] {
         let reply = client.ask(request);
         assert!(!matches!(reply, Value::Error(_)), "{request}: {reply:?}");
-        shown.push((request.to_owned(), printed(&reply)));
+        shown.push((request.to_owned(), sentence(&reply)));
     }
     assert!(shown[0].1.contains("(redacted)") && shown[0].1.contains("SETUSER"));
     shown.push(("/metrics".to_owned(), program.page("/metrics").1));
@@ -78,18 +78,8 @@ fn secrets_are_in_no_log_or_page() {
     shown.push(("the process list".to_owned(), String::from_utf8_lossy(&line).into_owned()));
     program.terminate();
     shown.push(("the log".to_owned(), program.lines.join("\n")));
-    for (place, shown) in shown {
-        assert!(!shown.contains(SECRET), "{place}: {shown}");
-    }
-}
-
-/// Returns all strings and numbers of a reply as one string.
-fn printed(value: &Value) -> String {
-    match value {
-        Value::Array(values) => values.iter().map(printed).collect::<Vec<_>>().join(" "),
-        Value::Integer(number) => number.to_string(),
-        Value::Null => String::new(),
-        other => text(other),
+    for (source, output) in shown {
+        assert!(!output.contains(SECRET), "{source}: {output}");
     }
 }
 
@@ -97,15 +87,15 @@ fn printed(value: &Value) -> String {
 fn live(program: &Program) -> String {
     use std::io::{Read as _, Write as _};
     let mut stream = std::net::TcpStream::connect(program.admin).expect("the port is open");
-    write!(stream, "GET /live HTTP/1.1\r\nHost: gridkv\r\n\r\n").expect("it reads");
+    write!(stream, "GET /live HTTP/1.1\r\nHost: gridkv\r\n\r\n").expect("the request is sent");
     let (mut page, mut piece) = (Vec::new(), [0; 4_096]);
     until("the page has an event", || {
-        let len = stream.read(&mut piece).expect("it answers");
+        let len = stream.read(&mut piece).expect("the response arrives");
         page.extend_from_slice(&piece[..len]);
         let text = String::from_utf8_lossy(&page);
         text.split_once("data: ").is_some_and(|(_, event)| event.contains("\n\n"))
     });
-    let page = String::from_utf8(page).expect("it is text");
+    let page = String::from_utf8(page).expect("the page is UTF-8");
     assert!(page.contains("\"slow\":[{"), "{page}");
     page
 }

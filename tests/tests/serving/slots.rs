@@ -171,16 +171,13 @@ fn cluster_node_counts_only_local_keys() {
         assert_eq!(writer.ask(&format!("SET {{tag}}{number} value")), ok());
     }
     let slot = slot_of("tag");
-    let mut counts: Vec<u64> = cluster
-        .members
-        .iter_mut()
-        .map(|member| {
-            let mut client = member.connect();
-            let (counted, shown) = (count(&mut client, slot), keys(&mut client, slot, 1_000));
-            assert_eq!(shown.len() as u64, counted);
-            counted
-        })
-        .collect();
+    let mut counts = Vec::new();
+    for member in &mut cluster.members {
+        let mut client = member.connect();
+        let counted = count(&mut client, slot);
+        assert_eq!(keys(&mut client, slot, 1_000).len() as u64, counted);
+        counts.push(counted);
+    }
     counts.sort_unstable();
     assert_eq!(counts, [0, 50, 50], "each key has two replicas");
 }

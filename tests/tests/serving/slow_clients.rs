@@ -4,23 +4,13 @@
 use std::time::{Duration, Instant};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, End, bulk, encode, ok, text};
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::client::{Client, End, bulk, encode, ok};
+use gridkv_tests::node::SHAPES;
 use gridkv_tests::program::Program;
 use gridkv_tests::{DEADLINE, despite_stalls, until};
 
-fn pong() -> Value {
-    Value::Simple(b"PONG".to_vec())
-}
+use crate::support::{info, pong, start_node};
 
-/// Returns the value of an `INFO` field.
-fn info(client: &mut Client, name: &str) -> u64 {
-    let report = text(&client.ask("INFO"));
-    let line = report.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    line.and_then(|value| value.parse().ok()).expect("a figure of that name")
-}
-
-/// A client that requests gigabytes and reads nothing uses little memory on the server.
 #[test]
 fn unread_gigabytes_cost_little_memory() {
     // Beyond `waiting_limit`, a client that reads nothing for two seconds would be disconnected.
@@ -35,7 +25,7 @@ fn unread_gigabytes_cost_little_memory() {
     let mut greedy: Vec<Client> = Vec::new();
     for number in 0..6 {
         let mut client = program.connect();
-        assert_eq!(client.ask("PING"), pong(), "it is counted from now on");
+        assert_eq!(client.ask("PING"), pong(), "the client is registered");
         let mut words = vec!["MGET"];
         words.extend((0..1_000).map(|it| keys[it % keys.len()].as_str()));
         // Half of the clients request one reply of 4 GB, and the others a thousand replies of 4 MB.
@@ -60,12 +50,12 @@ fn unread_gigabytes_cost_little_memory() {
     let header = late.receive();
     assert!(header.is_ok(), "it is still served");
     drop((late, greedy));
-    until("they are gone", || info(&mut other, "connected_clients") == 1);
+    until("all are removed", || info(&mut other, "connected_clients") == 1);
 }
 
 #[test]
 fn single_reply_beyond_output_limit_ends_connection() {
-    let node = Node::open(with(builder(SHAPES[1]), "output_limit", "1MiB"));
+    let node = start_node(SHAPES[1], &[("output_limit", "1MiB")]);
     let mut other = node.connect();
     for number in 0..3_000 {
         let key = format!("{number}:{}", "k".repeat(1_000));
@@ -81,7 +71,7 @@ fn single_reply_beyond_output_limit_ends_connection() {
 #[test]
 fn slow_reader_eventually_receives_all_replies() {
     despite_stalls(|| {
-        let node = Node::open(with(builder(SHAPES[1]), "output_timeout", "1s"));
+        let node = start_node(SHAPES[1], &[("output_timeout", "1s")]);
         let mut client = node.connect();
         let value = "v".repeat(8 << 20);
         for key in node.key_of_each_shard() {
@@ -108,15 +98,14 @@ fn slow_reader_eventually_receives_all_replies() {
     });
 }
 
-/// A client that stops reading is disconnected after the output timeout.
 #[test]
 fn output_timeout_disconnects_a_stalled_client() {
-    let node = Node::open(with(builder(SHAPES[1]), "output_timeout", "300ms"));
+    let node = start_node(SHAPES[1], &[("output_timeout", "300ms")]);
     let mut client = node.connect();
     let value = "v".repeat(16 << 20);
     assert_eq!(client.call(&["SET", "key", &value]), ok());
     let mut stuck = node.connect();
-    assert_eq!(stuck.ask("PING"), pong(), "it is counted from now on");
+    assert_eq!(stuck.ask("PING"), pong(), "the client is registered");
     stuck.send(&["GET", "key"]);
     let mut observer = node.connect();
     until("it is disconnected", || info(&mut observer, "connected_clients") == 2);
@@ -126,18 +115,17 @@ fn output_timeout_disconnects_a_stalled_client() {
     node.stop();
 }
 
-/// The client timeout disconnects idle clients, but not busy ones.
 #[test]
 fn client_timeout_disconnects_only_idle_clients() {
     despite_stalls(|| {
-        let node = Node::open(with(builder(SHAPES[1]), "client_timeout", "1s"));
+        let node = start_node(SHAPES[1], &[("client_timeout", "1s")]);
         let mut silent: Vec<Client> = (0..4).map(|_| node.connect()).collect();
         let mut half = node.connect();
         half.send_raw(b"*2\r\n$3\r\nGET\r\n");
         let mut busy = node.connect();
         let deadline = Instant::now() + DEADLINE;
         while info(&mut busy, "connected_clients") > 1 {
-            assert!(Instant::now() < deadline, "the silent ones are cut off");
+            assert!(Instant::now() < deadline, "idle clients are disconnected");
         }
         for client in silent.iter_mut().chain([&mut half]) {
             assert_eq!(client.rest(), (Vec::new(), End::Closed));
@@ -149,7 +137,7 @@ fn client_timeout_disconnects_only_idle_clients() {
 
 #[test]
 fn client_beyond_max_clients_gets_an_error() {
-    let node = Node::open(with(builder(SHAPES[1]), "max_clients", "5"));
+    let node = start_node(SHAPES[1], &[("max_clients", "5")]);
     let mut clients: Vec<Client> = (0..5).map(|_| node.connect()).collect();
     clients.iter_mut().for_each(|client| assert_eq!(client.ask("PING"), pong()));
     for _ in 0..3 {
@@ -174,7 +162,7 @@ fn client_beyond_max_clients_gets_an_error() {
 
 #[test]
 fn blocked_client_delays_no_other() {
-    let node = Node::open(with(builder(SHAPES[0]), "debug_commands", "true"));
+    let node = start_node(SHAPES[0], &[("debug_commands", "true")]);
     let sleepers = |seconds: &str| -> Vec<Client> {
         let sleeper = |_| {
             let mut client = node.connect();

@@ -8,6 +8,8 @@ use gridkv_core::resp::Value;
 use gridkv_tests::client::{Client, bulk, ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 
+use crate::support::start_node;
+
 /// Returns the `listen` option for a node that also listens on these paths.
 fn listen_at(paths: &[&Path]) -> String {
     let paths = paths.iter().map(|path| format!(",unix:{}", path.display()));
@@ -22,7 +24,7 @@ fn unix_socket_serves_and_is_removed_afterwards() {
     let [first, second] = ["a.sock", "b.sock"].map(|name| directory.path().join(name));
     for shape in SHAPES {
         let listen = listen_at(&[&first, &second]);
-        let node = Node::open(with(with(builder(shape), "listen", &listen), "socket_mode", "640"));
+        let node = start_node(shape, &[("listen", &listen), ("socket_mode", "640")]);
         for path in [&first, &second] {
             let mode = path.metadata().unwrap().permissions().mode();
             assert_eq!(mode & 0o777, 0o640, "{}", path.display());

@@ -12,7 +12,7 @@ fn node(shape: Shape) -> Node {
 /// Returns the elements of a message in either protocol version.
 fn words(value: &Value) -> Vec<String> {
     let (Value::Array(words) | Value::Push(words)) = value else { panic!("{value:?}") };
-    let word = |it: &Value| match it {
+    let word = |item: &Value| match item {
         Value::Integer(number) => number.to_string(),
         other => text(other),
     };
@@ -71,7 +71,7 @@ fn subscriber_is_restricted_until_it_unsubscribes() {
     client.ask("SUBSCRIBE __keyevent@0__:set");
     assert_eq!(client.ask("RESET"), Value::Simple(b"RESET".to_vec()));
     assert_eq!(client.ask("SET k v"), ok());
-    assert_eq!(client.ask("GET k"), bulk("v"), "it hears of nothing any more");
+    assert_eq!(client.ask("GET k"), bulk("v"), "RESET ends the subscriptions");
     node.stop();
 }
 
@@ -124,14 +124,12 @@ fn lagging_subscriber_is_cut_off() {
     pairs.extend((0..50).flat_map(|key| [format!("k{key}"), value.clone()]));
     assert_eq!(client.call(&pairs), ok());
     let (said, end) = late.rest();
-    assert!(
-        String::from_utf8_lossy(&said).contains("-ERR keyspace events were missed"),
-        "{said:?}"
-    );
+    let said = String::from_utf8_lossy(&said);
+    assert!(said.contains("-ERR keyspace events were missed"), "{said}");
     assert_eq!(end, End::Closed);
     slow.ask("PSUBSCRIBE __keyspace@0__:*");
     let key = "k".repeat(20_000);
-    until("who does not read is cut off", || {
+    until("the slow subscriber is disconnected", || {
         client.call(&["SET", &key, ""]);
         text(&client.ask("CLIENT LIST")).lines().count() == 1
     });

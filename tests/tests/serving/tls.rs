@@ -27,14 +27,17 @@ struct Authority {
 }
 
 impl Authority {
+    /// Creates an authority that has issued the certificate `node`.
     fn open() -> Self {
         let mut params = CertificateParams::new(Vec::new()).expect("no names are valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().expect("a key");
         let issuer = CertifiedIssuer::self_signed(params, key).expect("a certificate");
         let place = tempfile::tempdir().expect("a directory");
-        std::fs::write(place.path().join("ca.pem"), issuer.pem()).expect("it is written");
-        Self { place, issuer }
+        std::fs::write(place.path().join("ca.pem"), issuer.pem()).expect("the file is writable");
+        let authority = Self { place, issuer };
+        authority.sign("node");
+        authority
     }
 
     fn file(&self, name: &str) -> PathBuf {
@@ -68,29 +71,29 @@ impl Authority {
         Node::open(more.iter().fold(options, |options, (name, value)| with(options, name, value)))
     }
 
-    /// Returns a client that trusts this authority and presents the certificate named `own`, if
-    /// given.
+    /// Returns a client that trusts this authority and presents the named certificate, if any.
     fn client(&self, node: &Node, own: Option<&str>) -> Stream {
         let certificate = |path: &Path| CertificateDer::from_pem_file(path).expect("a certificate");
         let mut roots = RootCertStore::empty();
-        roots.add(certificate(&self.file("ca.pem"))).expect("it may sign");
+        roots.add(certificate(&self.file("ca.pem"))).expect("the CA certificate is valid");
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
-            .expect("there are some")
+            .expect("the list is not empty")
             .with_root_certificates(roots);
         let config = match own {
             None => config.with_no_client_auth(),
             Some(name) => {
                 let key = PrivateKeyDer::from_pem_file(self.file(&format!("{name}.key")));
                 let chain = vec![certificate(&self.file(&format!("{name}.pem")))];
-                config.with_client_auth_cert(chain, key.expect("a key")).expect("they match")
+                config.with_client_auth_cert(chain, key.expect("a key")).expect("the key matches")
             }
         };
         let name = ServerName::try_from("127.0.0.1").expect("an address");
-        let connection = ClientConnection::new(Arc::new(config), name).expect("it begins");
-        let address = node.engine.tls_address().expect("it listens");
-        StreamOwned::new(connection, TcpStream::connect(address).expect("it is accepted"))
+        let connection =
+            ClientConnection::new(Arc::new(config), name).expect("the config is valid");
+        let address = node.engine.tls_address().expect("the node is listening");
+        StreamOwned::new(connection, TcpStream::connect(address).expect("the node is listening"))
     }
 }
 
@@ -101,14 +104,13 @@ fn expect(stream: &mut Stream, reply: &[u8]) {
 }
 
 fn ask(stream: &mut Stream, words: &[&str], reply: &str) {
-    stream.write_all(&encode(words)).expect("it is sent");
+    stream.write_all(&encode(words)).expect("the connection is open");
     expect(stream, reply.as_bytes());
 }
 
 #[test]
 fn tls_replies_of_any_length_keep_order() {
     let authority = Authority::open();
-    authority.sign("node");
     let node = authority.node(1, "off");
     let keys = node.key_of_each_shard();
     // Each client is assigned to the least busy core, so every core serves some of them.
@@ -122,8 +124,8 @@ fn tls_replies_of_any_length_keep_order() {
             (0..20).for_each(|_| pipeline.extend(encode(&["GET", key])));
             // A client that writes more than the socket buffers hold must also read.
             let half = pipeline.len() / 2;
-            client.write_all(&pipeline[..half]).expect("it is sent");
-            client.write_all(&pipeline[half..]).expect("it is sent");
+            client.write_all(&pipeline[..half]).expect("the connection is open");
+            client.write_all(&pipeline[half..]).expect("the connection is open");
             expect(client, b"+OK\r\n");
             let reply = format!("${}\r\n{value}\r\n", value.len());
             (0..20).for_each(|_| expect(client, reply.as_bytes()));
@@ -134,22 +136,21 @@ fn tls_replies_of_any_length_keep_order() {
     ask(&mut clients[0], &["GET", "k"], "$5\r\nplain\r\n");
     // The node sends `close_notify`, so the client knows that the stream was not truncated.
     ask(&mut clients[0], &["QUIT"], "+OK\r\n");
-    assert_eq!(clients[0].read(&mut [0]).expect("it was said that this is all"), 0);
+    assert_eq!(clients[0].read(&mut [0]).expect("close_notify was sent"), 0);
     node.stop();
 }
 
 #[test]
 fn plain_client_is_refused_on_tls_port() {
     let authority = Authority::open();
-    authority.sign("node");
     let node = authority.node(0, "off");
-    let address = node.engine.tls_address().expect("it listens");
+    let address = node.engine.tls_address().expect("the node is listening");
     let mut plain = Client::connect(address);
     plain.send(&["SET", "k", "v"]);
     let (heard, _) = plain.rest();
     assert!(!heard.starts_with(b"+"), "{}", heard.escape_ascii());
     // This client sends more data than any handshake needs.
-    let mut flood = TcpStream::connect(address).expect("it is accepted");
+    let mut flood = TcpStream::connect(address).expect("the node is listening");
     let mut hello = vec![22, 3, 1, 0x40, 0];
     hello.extend(vec![1; 1 << 20]);
     let _ = flood.write_all(&hello);
@@ -162,7 +163,6 @@ fn plain_client_is_refused_on_tls_port() {
 #[test]
 fn required_client_certificate_is_verified() {
     let (authority, untrusted) = (Authority::open(), Authority::open());
-    authority.sign("node");
     authority.sign("app");
     untrusted.sign("app");
     let node = authority.node(0, "required");
@@ -182,7 +182,6 @@ fn required_client_certificate_is_verified() {
 #[test]
 fn renewed_certificate_is_presented_to_new_clients() {
     let authority = Authority::open();
-    authority.sign("node");
     let node = authority.node(0, "off");
     let mut old = authority.client(&node, None);
     ask(&mut old, &["PING"], "+PONG\r\n");
@@ -200,12 +199,12 @@ fn renewed_certificate_is_presented_to_new_clients() {
 #[test]
 fn client_certificate_authenticates_its_user() {
     let authority = Authority::open();
-    ["node", "app", "other"].iter().for_each(|name| authority.sign(name));
+    ["app", "other"].iter().for_each(|name| authority.sign(name));
     for (kind, user) in [("cn", "app"), ("uri", "spiffe://example.org/app")] {
         let file = authority.file("users.acl");
         let users = format!("user default off\nuser {user} on >word ~* +@all\n");
-        std::fs::write(&file, users).expect("it is written");
-        let options = [("tls_user", kind), ("acl_file", file.to_str().expect("a text"))];
+        std::fs::write(&file, users).expect("the file is writable");
+        let options = [("tls_user", kind), ("acl_file", file.to_str().expect("the path is UTF-8"))];
         let node = authority.node_with(1, "optional", &options);
         let name = format!("${}\r\n{user}\r\n", user.len());
         let mut app = authority.client(&node, Some("app"));
@@ -223,7 +222,6 @@ fn client_certificate_authenticates_its_user() {
 #[test]
 fn info_reports_certificate_expiry() {
     let authority = Authority::open();
-    authority.sign("node");
     let node = authority.node(0, "off");
     let reported = text(&node.connect().ask("INFO server"));
     // 2096-02-29, in seconds since 1970.
@@ -235,7 +233,6 @@ fn info_reports_certificate_expiry() {
 #[test]
 fn admin_port_serves_over_tls() {
     let authority = Authority::open();
-    authority.sign("node");
     let file = |name: &str| authority.file(name).display().to_string();
     let (certificate, key) = (file("node.pem"), file("node.key"));
     let options = ["--admin-tls", "true", "--tls-cert", &certificate, "--tls-key", &key];
@@ -249,7 +246,7 @@ fn admin_port_serves_over_tls() {
     assert!(reported.status.success(), "{reported:?}");
     let untrusted = Authority::open();
     std::fs::copy(untrusted.file("ca.pem"), authority.file("untrusted.pem"))
-        .expect("it is written");
+        .expect("the file is writable");
     let refused = status(format!("https://{}", program.admin), "untrusted.pem");
     assert!(!refused.status.success() && refused.err.contains("certificate"), "{refused:?}");
     let plain = status(program.admin.to_string(), "ca.pem");

@@ -9,6 +9,8 @@ use gridkv_tests::data::on_disk;
 use gridkv_tests::node::{Node, SHAPES, with};
 use gridkv_tests::until;
 
+use crate::support::start_node;
+
 fn number(value: &Value) -> i64 {
     match value {
         Value::Integer(number) => *number,
@@ -20,38 +22,30 @@ fn number(value: &Value) -> i64 {
 /// Transfers money between accounts on all shards, and checks that every read of all accounts finds
 /// the same sum.
 fn move_money(node: &Node) {
-    const MOVE_COUNT: usize = 500;
+    const TRANSFER_COUNT: usize = 500;
     let keys: Vec<String> =
         (0..node.engine.handle().shard_count()).flat_map(|shard| node.keys_of(shard, 2)).collect();
-    let is_over = AtomicBool::new(false);
+    let is_done = AtomicBool::new(false);
+    let transfer = |seed: u64| {
+        let mut client = node.connect();
+        let mut rng = fastrand::Rng::with_seed(seed);
+        for _ in 0..TRANSFER_COUNT {
+            let [from, to] = [(); 2].map(|()| keys[rng.usize(..keys.len())].as_str());
+            let amount = rng.u8(1..100).to_string();
+            assert!(client.exec(&[&["DECRBY", from, &amount], &["INCRBY", to, &amount]]).is_some());
+        }
+    };
     std::thread::scope(|scope| {
-        let movers: Vec<_> = (0..3)
-            .map(|seed| {
-                let (keys, mut client) = (&keys, node.connect());
-                scope.spawn(move || {
-                    let mut rng = fastrand::Rng::with_seed(seed);
-                    for _ in 0..MOVE_COUNT {
-                        let (from, to) = (
-                            rng.choice(keys).expect("there are some"),
-                            rng.choice(keys).expect("there are some"),
-                        );
-                        let amount = rng.u8(1..100).to_string();
-                        client
-                            .exec(&[&["DECRBY", from, &amount], &["INCRBY", to, &amount]])
-                            .expect("nothing is watched");
-                    }
-                })
-            })
-            .collect();
-        let (keys, is_over) = (&keys, &is_over);
+        let movers = [0, 1, 2].map(|seed| scope.spawn(move || transfer(seed)));
+        let (keys, is_done) = (&keys, &is_done);
         let observer = scope.spawn(move || {
             let mut client = node.connect();
             let gets: Vec<[&str; 2]> = keys.iter().map(|key| ["GET", key.as_str()]).collect();
             let gets: Vec<&[&str]> = gets.iter().map(|words| &words[..]).collect();
             let mut look_count = 0;
-            while !is_over.load(Ordering::Relaxed) || look_count < 100 {
+            while !is_done.load(Ordering::Relaxed) || look_count < 100 {
                 let found = client.exec(&gets).expect("nothing is watched");
-                assert_eq!(found.iter().map(number).sum::<i64>(), 0, "look {look_count}");
+                assert_eq!(found.iter().map(number).sum::<i64>(), 0, "EXEC {look_count}");
                 let Value::Array(found) = client.ask(&format!("MGET {}", keys.join(" "))) else {
                     panic!("MGET returns an array")
                 };
@@ -59,9 +53,9 @@ fn move_money(node: &Node) {
                 look_count += 1;
             }
         });
-        movers.into_iter().for_each(|mover| mover.join().expect("it ends well"));
-        is_over.store(true, Ordering::Relaxed);
-        observer.join().expect("it ends well");
+        movers.into_iter().for_each(|mover| mover.join().expect("the thread succeeds"));
+        is_done.store(true, Ordering::Relaxed);
+        observer.join().expect("the thread succeeds");
     });
 }
 
@@ -127,7 +121,7 @@ fn key_renamed_across_cores_exists_once() {
     let keys = node.key_of_each_shard();
     let mut client = node.connect();
     assert_eq!(client.call(&["SET", &keys[0], "v"]), ok());
-    let is_over = AtomicBool::new(false);
+    let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let mover = scope.spawn(|| {
             let mut client = node.connect();
@@ -135,9 +129,9 @@ fn key_renamed_across_cores_exists_once() {
                 assert_eq!(client.call(&["RENAME", &keys[0], &keys[1]]), ok());
                 assert_eq!(client.call(&["RENAME", &keys[1], &keys[0]]), ok());
             }
-            is_over.store(true, Ordering::Relaxed);
+            is_done.store(true, Ordering::Relaxed);
         });
-        while !is_over.load(Ordering::Relaxed) {
+        while !is_done.load(Ordering::Relaxed) {
             let found = client.exec(&[&["EXISTS", &keys[0]], &["EXISTS", &keys[1]]]);
             assert_eq!(found.unwrap().iter().map(number).sum::<i64>(), 1);
         }
@@ -149,7 +143,7 @@ fn key_renamed_across_cores_exists_once() {
 /// The queued requests of a client are bounded, and dropped when it disconnects.
 #[test]
 fn unexecuted_transactions_use_bounded_memory() {
-    let node = Node::open(with(gridkv_tests::node::builder(SHAPES[0]), "input_limit", "8MiB"));
+    let node = start_node(SHAPES[0], &[("input_limit", "8MiB")]);
     let mut client = node.connect();
     assert_eq!(client.ask("MULTI"), ok());
     let value = "v".repeat(100_000);
@@ -172,10 +166,8 @@ fn unexecuted_transactions_use_bounded_memory() {
     assert_eq!(other.ask("MULTI"), ok());
     assert_eq!(other.call(&["SET", "key", &value]), Value::Simple(b"QUEUED".to_vec()));
     drop(other);
-    until("it is gone", || text(&client.ask("CLIENT LIST")).lines().count() == 1);
-    let sets: Vec<[&str; 3]> = (0..10).map(|_| ["SET", "key", value.as_str()]).collect();
-    let sets: Vec<&[&str]> = sets.iter().map(|words| &words[..]).collect();
-    assert_eq!(client.exec(&sets).unwrap().len(), 10);
+    until("the client has left", || text(&client.ask("CLIENT LIST")).lines().count() == 1);
+    assert_eq!(client.exec(&[&["SET", "key", value.as_str()][..]; 10]).unwrap().len(), 10);
     node.stop();
 }
 
@@ -186,16 +178,11 @@ fn endless_script_is_aborted_without_effect() {
     let mut client = node.connect();
     let keys = node.key_of_each_shard();
     let begin = "redis.call('set', KEYS[1], 'x') redis.call('set', KEYS[2], 'x') ";
+    let timeout = "ERR the script exceeded its time limit";
     for (end, error) in [
-        ("while true do end", "ERR the script exceeded its time limit"),
-        (
-            "pcall(function() for i = 1, 1e8 do end end) for i = 1, 1e8 do end",
-            "ERR the script exceeded its time limit",
-        ),
-        (
-            "for i = 1, 1e7 do ('x'):rep(100):gsub('y', '') end",
-            "ERR the script exceeded its time limit",
-        ),
+        ("while true do end", timeout),
+        ("pcall(function() for i = 1, 1e8 do end end) for i = 1, 1e8 do end", timeout),
+        ("for i = 1, 1e7 do ('x'):rep(100):gsub('y', '') end", timeout),
         ("local t = {} while true do t[#t + 1] = string.format('%s', #t) end", "ERR the script "),
         ("local s = 'x' while true do s = s .. s end", "ERR the script needs too much memory"),
         (
@@ -207,10 +194,8 @@ fn endless_script_is_aborted_without_effect() {
         let mut found = String::new();
         // On a busy machine, the script may hit its time limit before its memory limit.
         let is_ended_so = (0..10).any(|_| {
-            let Value::Error(text) = client.call(&["EVAL", &script, "2", &keys[0], &keys[1]])
-            else {
-                panic!("{end} has ended")
-            };
+            let reply = client.call(&["EVAL", &script, "2", &keys[0], &keys[1]]);
+            let Value::Error(text) = reply else { panic!("{end} was not aborted") };
             assert_eq!(client.call(&["EXISTS", &keys[0], &keys[1]]), Value::Integer(0));
             found = String::from_utf8(text).unwrap();
             found.starts_with(error)
@@ -242,7 +227,7 @@ fn script_reads_are_limited_in_size() {
 /// The queued requests of one tenant leave capacity for the others.
 #[test]
 fn queued_transactions_are_limited_per_tenant() {
-    let node = Node::open(with(gridkv_tests::node::builder(SHAPES[0]), "input_limit", "8MiB"));
+    let node = start_node(SHAPES[0], &[("input_limit", "8MiB")]);
     let mut admin = node.connect();
     for tenant in ["a", "b"] {
         assert_eq!(admin.ask(&format!("ACL SETUSER {tenant} on nopass ~* +@all -flushall")), ok());
@@ -263,9 +248,7 @@ fn queued_transactions_are_limited_per_tenant() {
     }
     assert!(!refusals.is_empty());
     let mut other = connect("b");
-    let sets = [["SET", "key", value.as_str()], ["SET", "key", value.as_str()]];
-    let sets: Vec<&[&str]> = sets.iter().map(|words| &words[..]).collect();
-    assert_eq!(other.exec(&sets), Some(vec![ok(), ok()]));
+    assert_eq!(other.exec(&[&["SET", "key", value.as_str()][..]; 2]), Some(vec![ok(), ok()]));
     // The number of watched keys is also limited, and they are found by lookup instead of a linear
     // search.
     let keys: Vec<String> = (0..10_001).map(|number| format!("k{number}")).collect();
@@ -286,13 +269,13 @@ fn flush_never_splits_a_transaction() {
         let node = Node::start(shape);
         let keys = node.key_of_each_shard();
         let (first, last) = (&*keys[0], &*keys[keys.len() - 1]);
-        let is_over = AtomicBool::new(false);
+        let is_done = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let adders: Vec<_> = (0..4)
                 .map(|_| {
                     scope.spawn(|| {
                         let mut client = node.connect();
-                        while !is_over.load(Ordering::Relaxed) {
+                        while !is_done.load(Ordering::Relaxed) {
                             let sums = client.exec(&[&["INCR", first], &["INCR", last]]);
                             let sums = sums.expect("nothing is watched");
                             let is_one = first == last;
@@ -304,7 +287,7 @@ fn flush_never_splits_a_transaction() {
             // Closures of the embedded API can access any key, so they also wait for transactions.
             let closure = scope.spawn(|| {
                 let store = node.engine.handle().blocking();
-                while !is_over.load(Ordering::Relaxed) {
+                while !is_done.load(Ordering::Relaxed) {
                     let key = first.to_owned();
                     let seen =
                         store.run_on(first, move |shard| shard.get(key.as_bytes()).map(drop));
@@ -315,9 +298,9 @@ fn flush_never_splits_a_transaction() {
             for _ in 0..FLUSH_COUNT {
                 assert_eq!(client.ask("FLUSHALL"), ok());
             }
-            is_over.store(true, Ordering::Relaxed);
+            is_done.store(true, Ordering::Relaxed);
             adders.into_iter().for_each(|adder| adder.join().expect("both keys are equal"));
-            closure.join().expect("it is served");
+            closure.join().expect("the client is served");
         });
         node.stop();
     }

@@ -1,26 +1,35 @@
 //! Tests of users: authentication and permissions.
 
+use std::path::PathBuf;
+
 use gridkv::{Config, Engine};
 use gridkv_core::resp::Value;
 use gridkv_tests::client::{End, ok, text};
 use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::program::{Program, command, run};
+use tempfile::TempDir;
 
-/// Users are loaded from the ACL file, and can be changed and saved.
+use crate::support::{pong, start_node};
+
+/// Creates an ACL file, which exists until the returned directory is dropped.
+fn acl_file(users: &str) -> (TempDir, PathBuf) {
+    let directory = tempfile::tempdir().expect("a temporary directory can be created");
+    let file = directory.path().join("users.acl");
+    std::fs::write(&file, users).expect("the file is writable");
+    (directory, file)
+}
+
 #[test]
 fn acl_file_is_loaded_changed_and_saved() {
-    let place = tempfile::tempdir().unwrap();
-    let file = place.path().join("users.acl");
-    std::fs::write(&file, "# who\nuser default off\nuser ops on >secret ~* &* +@all\n").unwrap();
-    let options = builder(SHAPES[1]);
-    let node = Node::open(with(options, "acl_file", file.to_str().unwrap()));
+    let (_dir, file) = acl_file("# who\nuser default off\nuser ops on >secret ~* &* +@all\n");
+    let node = start_node(SHAPES[1], &[("acl_file", file.to_str().unwrap())]);
     let mut client = node.connect();
     assert_eq!(client.ask_error("GET k"), "NOAUTH Authentication required.");
     assert_eq!(client.ask("AUTH ops secret"), ok());
     assert_eq!(client.ask("ACL SETUSER app on >word ~app:* +@all -@dangerous"), ok());
     assert_eq!(client.ask("ACL SAVE"), ok());
     node.stop();
-    let node = Node::open(with(builder(SHAPES[1]), "acl_file", file.to_str().unwrap()));
+    let node = start_node(SHAPES[1], &[("acl_file", file.to_str().unwrap())]);
     let mut app = node.connect();
     assert_eq!(app.ask("AUTH app word"), ok());
     assert_eq!(app.ask("SET app:1 v"), ok());
@@ -39,9 +48,7 @@ fn acl_file_is_loaded_changed_and_saved() {
 
 #[test]
 fn invalid_acl_file_names_its_line() {
-    let place = tempfile::tempdir().unwrap();
-    let file = place.path().join("users.acl");
-    std::fs::write(&file, "user a on\nuser b +nosuch\n").unwrap();
+    let (_dir, file) = acl_file("user a on\nuser b +nosuch\n");
     let options = with(builder(SHAPES[0]), "acl_file", file.to_str().unwrap());
     let error = options.open().unwrap_err().to_string();
     assert!(error.contains("line 2: +nosuch: Unknown command"), "{error}");
@@ -58,7 +65,7 @@ pub(crate) fn own_address() -> Option<std::net::IpAddr> {
 #[test]
 fn protected_mode_refuses_remote_clients() {
     let Some(ip) = own_address() else {
-        return gridkv_tests::process::say("no address but loopback: protected mode is not tried");
+        return gridkv_tests::process::say("no external address: skipping protected mode");
     };
     let listen = |protected: &str, password: &str| {
         let options = with(builder(SHAPES[1]), "listen", "0.0.0.0:0");
@@ -77,20 +84,15 @@ fn protected_mode_refuses_remote_clients() {
     let mut client = connect(&node);
     assert_eq!(client.ask_error("GET k"), "NOAUTH Authentication required.");
     assert_eq!(client.ask("AUTH secret"), ok());
-    assert_eq!(
-        client.ask("CONFIG GET requirepass"),
-        Value::Array(vec![Value::Bulk(b"requirepass".to_vec()), Value::Bulk(b"***".to_vec()),])
-    );
+    assert_eq!(client.say("CONFIG GET requirepass"), "requirepass ***");
     node.stop();
 }
 
 /// With `admin_auth`, the admin port authenticates requests against the node's users.
 #[test]
 fn admin_port_authenticates_the_nodes_users() {
-    let place = tempfile::tempdir().unwrap();
-    let file = place.path().join("users.acl");
     let users = "user default off\nuser ops on >secret ~* +@all\nuser eye on >peek +info\n";
-    std::fs::write(&file, users).unwrap();
+    let (_dir, file) = acl_file(users);
     let program = Program::start(&["--admin-auth", "true", "--acl-file", file.to_str().unwrap()]);
     assert_eq!(program.page("/healthz").0, 200);
     assert_eq!(program.page("/readyz").0, 200);
@@ -109,7 +111,7 @@ fn admin_port_authenticates_the_nodes_users() {
     let (_, refusal) = ask("eye", "peek", &["repair"]);
     assert!(refusal.contains("a user with permission to run SHUTDOWN"), "{refusal}");
     let (_, refusal) = ask("ops", "secret", &["repair"]);
-    assert!(refusal.contains("cluster"), "it is asked, and there is none: {refusal}");
+    assert!(refusal.contains("cluster"), "authorized, but standalone: {refusal}");
     let mut client = program.connect();
     assert_eq!(client.ask("AUTH ops secret"), ok());
     let Value::Array(log) = client.ask("ACL LOG") else { panic!("an array") };
@@ -119,7 +121,7 @@ fn admin_port_authenticates_the_nodes_users() {
 /// Returns the users of a node with their rules, and whether unauthenticated clients are served.
 fn shown(node: &Node, password: &str) -> (Value, bool) {
     let mut client = node.connect();
-    let is_open = client.ask("PING") == Value::Simple(b"PONG".to_vec());
+    let is_open = client.ask("PING") == pong();
     if !is_open {
         assert_eq!(client.ask(&format!("AUTH default {password}")), ok());
     }
@@ -187,10 +189,8 @@ fn reload_and_start_give_same_users() {
 
 #[test]
 fn setuser_refuses_rules_that_cannot_be_reloaded() {
-    let place = tempfile::tempdir().unwrap();
-    let file = place.path().join("users.acl");
-    std::fs::write(&file, "").unwrap();
-    let node = Node::open(with(builder(SHAPES[0]), "acl_file", file.to_str().unwrap()));
+    let (_dir, file) = acl_file("");
+    let node = start_node(SHAPES[0], &[("acl_file", file.to_str().unwrap())]);
     let mut client = node.connect();
     let error = |value: Value| match value {
         Value::Error(text) => String::from_utf8(text).unwrap(),

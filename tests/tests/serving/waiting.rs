@@ -10,14 +10,9 @@ use gridkv_tests::node::{Node, SHAPES, builder, with};
 use gridkv_tests::slow::Control;
 use gridkv_tests::until;
 
-const MIB: u64 = 1 << 20;
+use crate::support::{info, pong, start_node};
 
-/// Returns the value of an `INFO` field.
-fn info(client: &mut Client, name: &str) -> u64 {
-    let report = text(&client.ask("INFO"));
-    let line = report.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-    line.and_then(|value| value.parse().ok()).expect("a figure of that name")
-}
+const MIB: u64 = 1 << 20;
 
 /// Polls `INFO` until the maximum of each field has stopped growing, and returns the maxima.
 fn most(client: &mut Client, names: [&str; 2]) -> [u64; 2] {
@@ -54,7 +49,7 @@ fn writes_waiting_for_disk_stay_bounded() {
                 })
             })
             .collect();
-        until("all that may wait does", || info(&mut watching, "gridkv_waiting_bytes") >= 16 * MIB);
+        until("the limit is reached", || info(&mut watching, "gridkv_waiting_bytes") >= 16 * MIB);
         let [waiting, used] = most(&mut watching, ["gridkv_waiting_bytes", "used_memory"]);
         // A core stops admitting work once it has exceeded its limit, which it does by at most one
         // value. Forwarded requests are counted on both cores.
@@ -85,7 +80,7 @@ fn large_request_waits_in_pieces() {
         let mut send = client.sender();
         let bytes = [encode(&words), encode(&["GET", "key:63"])].concat();
         let sending = std::thread::spawn(move || send(&bytes));
-        until("it waits", || info(&mut watching, "gridkv_waiting_bytes") >= 4 * MIB);
+        until("the request waits", || info(&mut watching, "gridkv_waiting_bytes") >= 4 * MIB);
         let [waiting, _] = most(&mut watching, ["gridkv_waiting_bytes", "used_memory"]);
         assert!(waiting <= cores * 8 * MIB, "{waiting} bytes wait");
         control.free_capacity();
@@ -99,19 +94,19 @@ fn large_request_waits_in_pieces() {
 /// Unread replies stay within their limit and delay no other client.
 #[test]
 fn unread_replies_are_bounded_and_delay_nobody() {
-    let node = Node::open(with(builder(SHAPES[1]), "waiting_limit", "16MiB"));
+    let node = start_node(SHAPES[1], &[("waiting_limit", "16MiB")]);
     let cores = node.engine.core_count() as u64;
     let mut client = node.connect();
     let value = "v".repeat(8 << 20);
     assert_eq!(client.call(&["SET", "key", &value]), ok());
     let requests = encode(&["GET", "key"]).repeat(10);
     // Clients that read their replies stay connected while others are disconnected.
-    let is_over = Arc::new(AtomicBool::new(false));
+    let is_done = Arc::new(AtomicBool::new(false));
     let readers = [(); 4].map(|()| {
-        let (mut reader, is_over) = (node.connect(), Arc::clone(&is_over));
+        let (mut reader, is_done) = (node.connect(), Arc::clone(&is_done));
         std::thread::spawn(move || {
-            while !is_over.load(Ordering::Relaxed) {
-                assert_eq!(reader.call(&["PING"]), Value::Simple("PONG".into()));
+            while !is_done.load(Ordering::Relaxed) {
+                assert_eq!(reader.call(&["PING"]), pong());
             }
         })
     });
@@ -120,17 +115,19 @@ fn unread_replies_are_bounded_and_delay_nobody() {
         let mut client_that_reads_nothing = node.connect();
         client_that_reads_nothing.send_raw(&requests);
         deaf.push(client_that_reads_nothing);
-        until("it is served", || info(&mut client, "total_commands_processed") > 2 * number);
+        until("the client is served", || {
+            info(&mut client, "total_commands_processed") > 2 * number
+        });
         most = info(&mut client, "gridkv_unread_bytes").max(most);
     }
-    is_over.store(true, Ordering::Relaxed);
+    is_done.store(true, Ordering::Relaxed);
     readers.into_iter().for_each(|reader| reader.join().unwrap());
     // Allow twice the limit, plus the bytes that are added before the next check.
     assert!(most < cores * (2 * 16 + 3 * 8) * MIB, "{most} bytes are unread");
     assert_eq!(client.call(&["GET", "key"]), bulk(&value));
     assert!(info(&mut client, "client_output_buffer_limit_disconnections") > 0);
     drop(deaf);
-    until("they are gone", || info(&mut client, "connected_clients") == 1);
+    until("all are removed", || info(&mut client, "connected_clients") == 1);
     assert!(info(&mut client, "gridkv_unread_bytes") < MIB);
     node.stop();
 }
@@ -151,10 +148,7 @@ fn scan_replies_are_bounded_in_size() {
         let reply = client.reply_bytes();
         // Allow the size limit, plus the keys that one step of the scan finds.
         assert!(reply.len() < 4 << 20, "{} bytes", reply.len());
-        let (Value::Array(parts), _) = gridkv_core::resp::parse_reply(&reply).unwrap().unwrap()
-        else {
-            panic!("an array")
-        };
+        let Value::Array(parts) = gridkv_tests::client::value(&reply) else { panic!("an array") };
         let [next, Value::Array(keys)] = &parts[..] else { panic!("a cursor and keys") };
         keys.iter().for_each(|key| assert!(seen.insert(text(key)), "no key twice"));
         cursor = text(next);
@@ -183,8 +177,7 @@ fn table_too_large_for_lcs_is_refused() {
 fn paused_clients_are_served_afterwards() {
     for shape in SHAPES {
         let node = Node::start(shape);
-        let (mut operator, mut reader, mut writer) =
-            (node.connect(), node.connect(), node.connect());
+        let [mut operator, mut reader, mut writer] = [(); 3].map(|()| node.connect());
         assert_eq!(operator.ask("SET k v"), ok());
         assert_eq!(operator.ask("CLIENT PAUSE 600000 WRITE"), ok());
         writer.send_raw(b"SET k w\r\nGET k\r\n");
@@ -192,7 +185,7 @@ fn paused_clients_are_served_afterwards() {
         assert_eq!(reader.ask("GET k"), bulk("v"));
         assert_eq!(operator.ask("CLIENT PAUSE 0 ALL"), ok());
         reader.send(&["GET", "k"]);
-        assert_eq!(operator.ask("CLIENT ID"), operator.ask("CLIENT ID"), "it can be ended");
+        assert_eq!(operator.ask("CLIENT ID"), operator.ask("CLIENT ID"), "CLIENT is not paused");
         assert!(writer.has_no_input() && reader.has_no_input());
         assert_eq!(operator.ask("CLIENT UNPAUSE"), ok());
         assert_eq!((writer.reply(), writer.reply()), (ok(), bulk("w")));

@@ -5,10 +5,12 @@
 use std::time::{Duration, Instant};
 
 use gridkv_core::resp::Value;
-use gridkv_tests::client::{Client, bulk, encode, ok, text};
+use gridkv_tests::client::{Client, bulk, encode, ok};
 use gridkv_tests::cluster::{Cluster, Spec};
-use gridkv_tests::node::{Node, SHAPES, builder, with};
+use gridkv_tests::node::SHAPES;
 use gridkv_tests::{despite_stalls, until};
+
+use crate::support::{info, start_node};
 
 const VALUE_BYTES: usize = 20_000;
 
@@ -46,7 +48,7 @@ fn pipeline_may_be_written_before_reading() {
         let place = tempfile::tempdir().unwrap();
         let socket = place.path().join("socket");
         let listen = format!("127.0.0.1:0,unix:{}", socket.display());
-        let node = Node::open(with(builder(shape), "listen", &listen));
+        let node = start_node(shape, &[("listen", &listen)]);
         write_first(&mut node.connect(), &node.key_of_each_shard());
         write_first(&mut Client::at_path(&socket), &node.key_of_each_shard());
         node.stop();
@@ -65,7 +67,7 @@ fn whole_pipeline_may_be_written_first_in_cluster() {
 #[test]
 fn non_reading_clients_delay_no_other() {
     despite_stalls(|| {
-        let node = Node::open(with(builder(SHAPES[1]), "waiting_limit", "8MiB"));
+        let node = start_node(SHAPES[1], &[("waiting_limit", "8MiB")]);
         let mut other = node.connect();
         let value = "v".repeat(1 << 20);
         let keys = node.key_of_each_shard();
@@ -74,18 +76,9 @@ fn non_reading_clients_delay_no_other() {
         }
         let greed: Vec<u8> =
             (0..64).flat_map(|at| encode(&["GET", &keys[at % keys.len()]])).collect();
-        let deaf: Vec<Client> = (0..8)
-            .map(|_| {
-                let mut client = node.connect();
-                client.send_raw(&greed);
-                client
-            })
-            .collect();
-        let unread = |client: &mut Client| -> usize {
-            let report = text(&client.ask("INFO"));
-            let line = report.lines().find_map(|line| line.strip_prefix("gridkv_unread_bytes:"));
-            line.and_then(|it| it.parse().ok()).expect("a figure of that name")
-        };
+        let mut deaf = [(); 8].map(|()| node.connect());
+        deaf.iter_mut().for_each(|client| client.send_raw(&greed));
+        let unread = |client: &mut Client| info(client, "gridkv_unread_bytes");
         until("the replies have filled the buffer", || unread(&mut other) > 12 << 20);
         write_first(&mut node.connect(), &keys);
         // Allow twice the limit on each core, plus the minimum that is sent to each client.
@@ -100,7 +93,7 @@ fn non_reading_clients_delay_no_other() {
 #[test]
 fn long_sending_client_is_not_cut_off() {
     despite_stalls(|| {
-        let node = Node::open(with(builder(SHAPES[1]), "output_timeout", "400ms"));
+        let node = start_node(SHAPES[1], &[("output_timeout", "400ms")]);
         let mut client = node.connect();
         let echo = encode(&["ECHO", &"v".repeat(100_000)]);
         let (begun_at, mut count) = (Instant::now(), 0);

@@ -20,6 +20,8 @@ use gridkv_bench::workload::{Generator, Operation, Workload};
 pub(crate) use fjall_store::open as open_fjall;
 pub(crate) use redb_store::open as open_redb;
 
+pub(crate) type StoreResult<T> = Result<T, Box<dyn std::error::Error>>;
+
 /// The point at which a write is acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Durability {
@@ -33,7 +35,6 @@ pub(crate) enum Durability {
 pub(crate) struct StoreOptions {
     /// An existing directory reserved for this store.
     pub(crate) directory: PathBuf,
-    /// The point at which a write is acknowledged.
     pub(crate) durability: Durability,
     /// Cache size for on-disk records, in bytes.
     pub(crate) cache_bytes: u64,
@@ -47,8 +48,7 @@ pub(crate) enum Op<'a> {
     /// Reads a key, then writes it.
     ReadModifyWrite(&'a [u8], &'a [u8]),
     Delete(&'a [u8]),
-    /// Reads the given number of keys, starting at the first key that is not less than the given
-    /// one.
+    /// Reads the given number of keys in order, starting at the given key (inclusive).
     Scan(&'a [u8], usize),
 }
 
@@ -58,8 +58,7 @@ impl Op<'_> {
     }
 }
 
-/// A callback for each value read. The value is borrowed, so it is copied only if the store copies
-/// it.
+/// Receives each value that is read, without copying it.
 pub(crate) type OnValue<'a> = &'a mut dyn FnMut(&[u8]);
 
 /// An open store. It is closed when it and all its sessions are dropped.
@@ -68,25 +67,17 @@ pub(crate) trait Store {
     fn session(&self) -> Box<dyn Session>;
 
     /// Bulk-loads the keys of `count` requests by the store's fastest method.
-    ///
-    /// # Errors
-    ///
-    /// Returns the store's error message.
-    fn load(&self, requests: &mut Generator, count: u64) -> Result<(), String>;
+    fn load(&self, requests: &mut Generator, count: u64) -> StoreResult<()>;
 }
 
 /// A per-thread handle to a store.
 pub(crate) trait Session: Send {
     /// Runs `ops`, committing the writes as one group. Returns, for each operation, whether the
     /// key existed (always `true` for a plain write).
-    ///
-    /// # Errors
-    ///
-    /// Returns the store's error message.
-    fn run(&mut self, ops: &[Op<'_>], on_value: OnValue<'_>) -> Result<Vec<bool>, String>;
+    fn run(&mut self, ops: &[Op<'_>], on_value: OnValue<'_>) -> StoreResult<Vec<bool>>;
 }
 
-pub(crate) type OpenFn = fn(&StoreOptions) -> Result<Box<dyn Store>, String>;
+pub(crate) type OpenFn = fn(&StoreOptions) -> StoreResult<Box<dyn Store>>;
 
 /// Adapts a store to the benchmark's `Target` interface.
 pub(crate) struct StoreTarget {
@@ -110,13 +101,13 @@ impl StoreTarget {
         Self { name, open, options, workload, measure, store: None }
     }
 
-    fn failed(&self, text: &str) -> Failure {
-        Failure::Engine(format!("{}: {text}", self.name))
+    fn failed(&self, error: impl std::fmt::Display) -> Failure {
+        Failure::Engine(format!("{}: {error}", self.name))
     }
 
     fn check(&self) -> Result<(), Failure> {
         let unsupported =
-            |why: String| Err(Failure::Unsupported { target: self.name.to_owned(), why });
+            |reason: String| Err(Failure::Unsupported { target: self.name.to_owned(), reason });
         if self.workload.time_to_live.is_some() {
             return unsupported("it does not support expiry: omit --ttl".to_owned());
         }
@@ -131,11 +122,11 @@ impl Target for StoreTarget {
     fn prepare(&mut self) -> Result<Preparation, Failure> {
         self.rest();
         self.check()?;
-        let store = (self.open)(&self.options).map_err(|text| self.failed(&text))?;
+        let store = (self.open)(&self.options).map_err(|error| self.failed(error))?;
         if self.measure.load {
             let count = self.workload.key_count;
             let mut requests = self.workload.loading(0..count);
-            store.load(&mut requests, count).map_err(|text| self.failed(&text))?;
+            store.load(&mut requests, count).map_err(|error| self.failed(error))?;
         }
         self.store = Some(store);
         Ok(Preparation::default())
@@ -162,16 +153,7 @@ impl Target for StoreTarget {
 
 /// Returns true if all stores support `operation`.
 fn is_supported(operation: Operation) -> bool {
-    match operation {
-        Operation::Get
-        | Operation::Set
-        | Operation::Insert
-        | Operation::Scan
-        | Operation::ReadModifyWrite
-        | Operation::Delete
-        | Operation::Exists => true,
-        Operation::Increment | Operation::Append | Operation::Command(_) => false,
-    }
+    !matches!(operation, Operation::Increment | Operation::Append | Operation::Command(_))
 }
 
 struct SessionCalls {
@@ -187,7 +169,7 @@ impl Calls for SessionCalls {
         for group in ops.chunks(group_len) {
             match self.session.run(group, &mut touch) {
                 Ok(found) => answers.extend(found.into_iter().map(|it| Ok(answer(it)))),
-                Err(text) => answers.extend(group.iter().map(|_| Err(text.clone()))),
+                Err(error) => answers.extend(group.iter().map(|_| Err(error.to_string()))),
             }
         }
         answers

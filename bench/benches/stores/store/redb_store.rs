@@ -14,7 +14,7 @@ use redb::{
     ReadableTable, Table, TableDefinition, WriteTransaction,
 };
 
-use super::{Durability, OnValue, Op, Session, Store, StoreOptions};
+use super::{Durability, OnValue, Op, Session, Store, StoreOptions, StoreResult};
 
 type Bytes = &'static [u8];
 
@@ -24,11 +24,7 @@ const TABLE: TableDefinition<'static, Bytes, Bytes> = TableDefinition::new("item
 const LOAD_BATCH_SIZE: u64 = 100_000;
 
 /// Opens the database in the options' directory, or in memory for `Durability::None`.
-pub(crate) fn open(options: &StoreOptions) -> Result<Box<dyn Store>, String> {
-    open_here(options).map(|it| -> Box<dyn Store> { Box::new(it) }).map_err(|it| it.to_string())
-}
-
-fn open_here(options: &StoreOptions) -> Result<Shared, Error> {
+pub(crate) fn open(options: &StoreOptions) -> StoreResult<Box<dyn Store>> {
     let mut builder = Builder::new();
     builder.set_cache_size(usize::try_from(options.cache_bytes).unwrap_or(usize::MAX));
     let (database, durability) = match options.durability {
@@ -42,10 +38,9 @@ fn open_here(options: &StoreOptions) -> Result<Shared, Error> {
     let shared = Shared { database: Arc::new(database), durability, commits: Arc::default() };
     // Create the table: opening a table for reading fails if it was never opened for writing.
     shared.write(|_| Ok(()))?;
-    Ok(shared)
+    Ok(Box::new(shared))
 }
 
-/// State shared by all threads.
 #[derive(Clone)]
 struct Shared {
     database: Arc<Database>,
@@ -73,19 +68,15 @@ impl Store for Shared {
         Box::new(RedbSession { shared: self.clone(), view: None })
     }
 
-    fn load(&self, requests: &mut Generator, count: u64) -> Result<(), String> {
-        let mut left = count;
-        while left > 0 {
-            let stride = left.min(LOAD_BATCH_SIZE);
-            left -= stride;
-            let fill = |table: &mut Table<'_, Bytes, Bytes>| {
-                for _ in 0..stride {
+    fn load(&self, requests: &mut Generator, count: u64) -> StoreResult<()> {
+        for start in (0..count).step_by(LOAD_BATCH_SIZE as usize) {
+            self.write(|table| {
+                for _ in start..count.min(start + LOAD_BATCH_SIZE) {
                     let request = requests.draw();
                     table.insert(request.key, request.value)?;
                 }
                 Ok(())
-            };
-            self.write(fill).map_err(|it| it.to_string())?;
+            })?;
         }
         Ok(())
     }
@@ -105,12 +96,12 @@ impl RedbSession {
             let table = self.shared.database.begin_read()?.open_table(TABLE)?;
             self.view = Some((commits, table));
         }
-        Ok(&self.view.as_ref().expect("taken above").1)
+        Ok(&self.view.as_ref().expect("the view was just refreshed").1)
     }
 }
 
 impl Session for RedbSession {
-    fn run(&mut self, ops: &[Op<'_>], on_value: OnValue<'_>) -> Result<Vec<bool>, String> {
+    fn run(&mut self, ops: &[Op<'_>], on_value: OnValue<'_>) -> StoreResult<Vec<bool>> {
         let done: Result<Vec<bool>, Error> = if ops.iter().any(Op::is_write) {
             // A stale view would prevent page reuse.
             self.view = None;
@@ -118,7 +109,7 @@ impl Session for RedbSession {
         } else {
             self.view().and_then(|table| ops.iter().map(|op| read(table, op, on_value)).collect())
         };
-        done.map_err(|it| it.to_string())
+        Ok(done?)
     }
 }
 

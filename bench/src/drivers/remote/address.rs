@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `resp=3` | send `HELLO 3` on each new connection |
 //! | `consistency=LEVEL` | send `GRIDKV CONSISTENCY LEVEL` on each new connection |
-//! | `slots=yes`, `slots=no` | route each request to the primary of its slot. Default: yes for Redis and Valkey clusters |
+//! | `slots=yes`, `slots=no` | route by slot. Default: yes for Redis and Valkey clusters |
 //! | `wait=N` | follow each write with `WAIT N`; the write completes once N replicas have it |
 //! | `peers=HOST:PORT,...` | add the CPU time of these servers to the target's |
 //! | `ca=FILE` | `resps`: trust the certificates in this PEM file instead of the system's |
@@ -99,12 +99,12 @@ pub(super) struct Address {
     pub(super) owners: Vec<u16>,
 }
 
-/// The set of servers that accept clients. Initially all do.
+/// The servers that accept clients, stored as a bitmap of those that do not. Initially all do.
 #[derive(Clone, Debug, Default)]
 pub struct Readiness(Arc<AtomicU32>);
 
 impl Readiness {
-    /// Marks server `number` (0 to 31) as ready or not. Connections to a server that is not ready
+    /// Marks server `index` (0 to 31) as ready or not. Connections to a server that is not ready
     /// close once their replies have arrived, and are replaced by connections to other servers.
     pub fn set(&self, number: usize, is_ready: bool) {
         assert!(number < 32, "at most 32 servers can be tracked");
@@ -134,13 +134,9 @@ struct UrlOptions {
 }
 
 impl Address {
-    /// Parses `url`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the URL is invalid or a host name cannot be resolved.
+    /// Parses `url` and resolves its host names.
     pub(super) fn parse(url: &str) -> Result<Self, Failure> {
-        let wrong = |why: &str| resolve_failure(url, why);
+        let wrong = |reason: &str| resolve_failure(url, reason);
         let (scheme, rest) = url.split_once("://").ok_or_else(|| wrong("the URL has no scheme"))?;
         let (servers, query) = rest.split_once('?').unwrap_or((rest, ""));
         let (user, servers) = match servers.rsplit_once('@') {
@@ -148,14 +144,11 @@ impl Address {
             None => (None, servers),
         };
         let url_options = UrlOptions::parse(url, query)?;
-        let mut endpoints = Vec::new();
-        for server in servers.split(',') {
-            if scheme == "unix" {
-                endpoints.push(Endpoint::at_path(server).map_err(|why| wrong(&why.to_string()))?);
-                continue;
-            }
-            endpoints.push(Endpoint::at(server)?);
-        }
+        let endpoints = servers.split(',').map(|server| match scheme {
+            "unix" => Endpoint::at_path(server).map_err(|error| wrong(&error.to_string())),
+            _ => Endpoint::at(server),
+        });
+        let endpoints: Vec<Endpoint> = endpoints.collect::<Result<_, _>>()?;
         let is_tls = scheme == "resps";
         if !is_tls && (url_options.ca.is_some() || url_options.is_insecure) {
             return Err(wrong("ca= and insecure= are options of resps://"));
@@ -171,7 +164,7 @@ impl Address {
         Ok(Self {
             protocol: if scheme == "memcached" { Protocol::Memcached } else { Protocol::Resp },
             endpoints,
-            tls: is_tls.then(|| Tls::new(&trust)).transpose().map_err(|why| wrong(&why))?,
+            tls: is_tls.then(|| Tls::new(&trust)).transpose().map_err(|reason| wrong(&reason))?,
             greeting: greeting(user, &url_options),
             peers: url_options.peers,
             wait: url_options.wait,
@@ -181,17 +174,21 @@ impl Address {
         })
     }
 
+    pub(super) fn routes_by_slot(&self) -> bool {
+        !self.owners.is_empty()
+    }
+
     /// Returns the number of servers that a connection can fail over between, including its current
     /// one.
     pub(super) fn alternative_count(&self) -> usize {
-        if self.owners.is_empty() { self.endpoints.len() } else { 1 }
+        if self.routes_by_slot() { 1 } else { self.endpoints.len() }
     }
 
     /// Finds the endpoint for an address reported by a cluster, which may omit the host.
     pub(super) fn endpoint_at(&self, host: &str, port: u16) -> Option<usize> {
-        self.endpoints.iter().position(|it| {
-            (host.is_empty() || it.host == host)
-                && it.address.as_socket().is_some_and(|it| it.port() == port)
+        self.endpoints.iter().position(|endpoint| {
+            (host.is_empty() || endpoint.host == host)
+                && endpoint.address.as_socket().is_some_and(|it| it.port() == port)
         })
     }
 
@@ -220,8 +217,7 @@ impl UrlOptions {
                 }
                 ("wait", _) => url_options.wait = Some(value.parse().map_err(|_| wrong())?),
                 ("consistency", _) => url_options.consistency = Some(value.to_owned()),
-                ("resp", "2") => url_options.is_resp3 = false,
-                ("resp", "3") => url_options.is_resp3 = true,
+                ("resp", "2" | "3") => url_options.is_resp3 = value == "3",
                 ("slots", "yes" | "no") => url_options.follows_slots = Some(value == "yes"),
                 ("ca", _) => url_options.ca = Some(value.to_owned()),
                 ("insecure", "yes") => url_options.is_insecure = true,
@@ -232,39 +228,29 @@ impl UrlOptions {
     }
 }
 
-/// Builds the commands that are sent first on each new connection.
 fn greeting(user: Option<&str>, url_options: &UrlOptions) -> Vec<Vec<u8>> {
-    let (user, password) = match user {
-        Some(user) => user.split_once(':').unwrap_or(("", user)),
-        None => ("", ""),
-    };
+    let credentials = user.unwrap_or_default();
+    let (user, password) = credentials.split_once(':').unwrap_or(("", credentials));
     let from_environment = || std::env::var(PASSWORD_VARIABLE).unwrap_or_default();
     let password = if password.is_empty() { from_environment() } else { password.to_owned() };
-    let mut commands: Vec<Vec<&[u8]>> = Vec::new();
-    let name = if user.is_empty() { "default" } else { user };
-    if url_options.is_resp3 {
-        let mut hello: Vec<&[u8]> = vec![b"HELLO", b"3"];
-        if !password.is_empty() {
-            hello.extend([&b"AUTH"[..], name.as_bytes(), password.as_bytes()]);
-        }
-        commands.push(hello);
-    } else if !password.is_empty() {
-        let words: &[&[u8]] = if user.is_empty() {
-            &[b"AUTH", password.as_bytes()]
-        } else {
-            &[b"AUTH", user.as_bytes(), password.as_bytes()]
-        };
-        commands.push(words.to_vec());
-    }
-    if let Some(level) = &url_options.consistency {
-        commands.push(vec![b"GRIDKV", b"CONSISTENCY", level.as_bytes()]);
-    }
-    let encode = |words: Vec<&[u8]>| {
+    let mut commands = Vec::new();
+    let mut push = |arguments: &[&str]| {
         let mut bytes = Vec::new();
-        encode_command(&mut bytes, &words);
-        bytes
+        encode_command(&mut bytes, &arguments.iter().map(|it| it.as_bytes()).collect::<Vec<_>>());
+        commands.push(bytes);
     };
-    commands.into_iter().map(encode).collect()
+    match (url_options.is_resp3, user, password.as_str()) {
+        (true, _, "") => push(&["HELLO", "3"]),
+        (true, "", password) => push(&["HELLO", "3", "AUTH", "default", password]),
+        (true, user, password) => push(&["HELLO", "3", "AUTH", user, password]),
+        (false, _, "") => {}
+        (false, "", password) => push(&["AUTH", password]),
+        (false, user, password) => push(&["AUTH", user, password]),
+    }
+    if let Some(level) = url_options.consistency.as_deref() {
+        push(&["GRIDKV", "CONSISTENCY", level]);
+    }
+    commands
 }
 
 fn resolve(host_and_port: &str) -> Result<SocketAddr, Failure> {
@@ -273,10 +259,10 @@ fn resolve(host_and_port: &str) -> Result<SocketAddr, Failure> {
     found.next().ok_or_else(|| resolve_failure(host_and_port, "the name resolves to no address"))
 }
 
-fn resolve_failure(target: &str, why: &str) -> Failure {
+fn resolve_failure(target: &str, reason: &str) -> Failure {
     Failure::Resolve {
         target: crate::options::mask_url_passwords(target),
-        source: io::Error::other(why.to_owned()),
+        source: io::Error::other(reason.to_owned()),
     }
 }
 
@@ -305,10 +291,8 @@ mod tests {
         assert_eq!((address.wait, address.peers.len()), (Some(1), 2));
         assert!(address.tls.is_none());
         let address = Address::parse("unix:///run/a.sock,/run/b.sock?resp=3").unwrap();
-        assert_eq!(
-            (address.name().as_str(), address.greeting.len()),
-            ("/run/a.sock,/run/b.sock", 1)
-        );
+        assert_eq!(address.name(), "/run/a.sock,/run/b.sock");
+        assert_eq!(address.greeting.len(), 1);
         for url in [
             "resp://127.0.0.1:1?x=1",
             "resp://127.0.0.1:1?wait",
@@ -325,8 +309,7 @@ mod tests {
 
     #[test]
     fn greeting_reflects_the_address_options() {
-        let none: [&str; 0] = [];
-        assert_eq!(greetings("resp://127.0.0.1:1"), none);
+        assert!(greetings("resp://127.0.0.1:1").is_empty());
         assert_eq!(greetings("resp://:secret@127.0.0.1:1"), ["AUTH secret"]);
         assert_eq!(greetings("resp://me:s:e@127.0.0.1:1"), ["AUTH me s:e"]);
         assert_eq!(

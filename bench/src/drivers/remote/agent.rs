@@ -2,16 +2,17 @@
 //! histograms.
 //!
 //! ```text
-//!   controller                            agent       JSON lines over TCP, one run per connection
-//!      | -- Job --------------------------> |  connects to the target
-//!      | <----------------- Ok, or error -- |
-//!      | -- "go" -------------------------> |  once all agents are ready; closing stops the load early
-//!      | <-------- AgentResult, or error -- |
+//!   controller                         agent    JSON lines over TCP, one run per connection
+//!      | -- Job -----------------------> |  connects to the target
+//!      | <-------------- Ok, or error -- |
+//!      | -- "go" ----------------------> |  once all are ready; closing stops the load early
+//!      | <----- AgentResult, or error -- |
 //! ```
 //!
 //! An agent sends any requests to any address that a job names, so it accepts jobs only with the
 //! shared token. Traffic is not encrypted, so run agents inside the servers' network.
 
+use std::io::ErrorKind::{Interrupted, WouldBlock};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,13 +22,16 @@ use std::time::{Duration, Instant};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::address::Endpoint;
 use super::{RemoteTarget, Round, WATCH_INTERVAL};
 use crate::drivers::Failure;
 use crate::options::MeasureOptions;
 use crate::pace::ThreadShare;
 use crate::record::Recorder;
 use crate::timeline::{SentBucket, Timeline};
-use crate::{interrupt, live};
+use crate::{interrupt, live, text};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The environment variable with the secret that the agents and the controller share.
 pub const TOKEN_VARIABLE: &str = "GRIDKV_BENCH_TOKEN";
@@ -43,6 +47,8 @@ const JOB_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for all agents to read their files and connect to the target, and for results after the
 /// run.
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
+/// Interval at which a blocked read checks for a signal or a timeout.
+const READ_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Serialize, Deserialize)]
 struct Job {
@@ -54,7 +60,6 @@ struct Job {
     count: usize,
 }
 
-/// The results of one agent.
 #[derive(Serialize, Deserialize)]
 struct AgentResult {
     recorder: Recorder,
@@ -67,24 +72,30 @@ struct AgentResult {
 
 fn token() -> Result<String, String> {
     let token = std::env::var(TOKEN_VARIABLE).ok().filter(|it| it.len() >= TOKEN_BYTES_MIN);
-    token.ok_or_else(|| format!("set {TOKEN_VARIABLE} to the same {TOKEN_BYTES_MIN} or more random characters on all machines"))
+    token.ok_or_else(|| {
+        format!(
+            "set {TOKEN_VARIABLE} to the same {TOKEN_BYTES_MIN} or more random characters on all \
+             machines"
+        )
+    })
 }
 
 fn send(mut stream: &TcpStream, message: &impl Serialize) -> io::Result<()> {
     stream.write_all((serde_json::to_string(message)? + "\n").as_bytes())
 }
 
-/// Receives the next line, which must be complete within `time`. The peer sends nothing further
+/// Receives the next line, which must be complete within `timeout`. The peer sends nothing further
 /// until it gets a reply.
 fn receive<T: DeserializeOwned>(
     stream: &TcpStream,
     bytes_max: u64,
     time: Duration,
 ) -> io::Result<T> {
-    let (begun_at, mut input, mut line) =
-        (Instant::now(), BufReader::new(stream.take(bytes_max)), Vec::new());
+    let begun_at = Instant::now();
+    let mut input = BufReader::new(stream.take(bytes_max));
+    let mut line = Vec::new();
     let mut interrupted_at = None;
-    stream.set_read_timeout(Some(WATCH_INTERVAL * 20))?;
+    stream.set_read_timeout(Some(READ_POLL_INTERVAL))?;
     while line.last() != Some(&b'\n') {
         interrupted_at = interrupted_at.or_else(|| interrupt::is_set().then(Instant::now));
         if begun_at.elapsed() > time || interrupted_at.is_some_and(|it| it.elapsed() > JOB_TIMEOUT)
@@ -94,14 +105,7 @@ fn receive<T: DeserializeOwned>(
         let piece = match input.fill_buf() {
             Ok([]) => return Err(io::Error::other("the connection was closed")),
             Ok(piece) => piece,
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock
-                ) =>
-            {
-                continue;
-            }
+            Err(error) if matches!(error.kind(), Interrupted | WouldBlock) => continue,
             Err(error) => return Err(error),
         };
         line.extend_from_slice(piece);
@@ -128,36 +132,31 @@ pub fn serve(address: SocketAddr, on_listening: impl FnOnce(SocketAddr)) -> Resu
             thread::sleep(WATCH_INTERVAL);
             continue;
         };
-        if let Err(why) = run_job(&stream, &token) {
-            crate::report::print_failure(&format!("{peer}: {}", why.escape_debug()));
+        if let Err(reason) = run_job(&stream, &token) {
+            crate::report::print_failure(&format!("{peer}: {}", reason.escape_debug()));
             // The controller may have disconnected.
-            let _ = send(&stream, &Err::<(), _>(why));
+            let _ = send(&stream, &Err::<(), _>(reason));
         }
     }
     Ok(())
 }
 
 fn run_job(stream: &TcpStream, token: &str) -> Result<(), String> {
-    let text = |error: io::Error| error.to_string();
     stream.set_write_timeout(Some(READY_TIMEOUT)).map_err(text)?;
     let job: Job =
         receive(stream, JOB_BYTES_MAX, JOB_TIMEOUT).map_err(|_| "did not receive a valid job")?;
     if !constant_time_eq::constant_time_eq(job.token.as_bytes(), token.as_bytes()) {
         return Err(format!("{TOKEN_VARIABLE} does not match"));
     }
-    if job.version != env!("CARGO_PKG_VERSION")
-        || job.index >= job.count
-        || job.count > AGENT_COUNT_MAX
-    {
+    if job.version != VERSION || job.index >= job.count || job.count > AGENT_COUNT_MAX {
         return Err(format!(
-            "incompatible job: this agent has version {} and supports up to {AGENT_COUNT_MAX} agents",
-            env!("CARGO_PKG_VERSION")
+            "incompatible job: this agent has version {VERSION} and supports up to \
+             {AGENT_COUNT_MAX} agents"
         ));
     }
     let options = MeasureOptions::from_arguments(&job.arguments)?;
     let workload = options.workload.workload()?;
-    let mut target =
-        RemoteTarget::open(&job.url, workload, options).map_err(|it| it.to_string())?;
+    let mut target = RemoteTarget::open(&job.url, workload, options).map_err(text)?;
     target.machine = ThreadShare { thread: job.index, thread_count: job.count };
     live::set_target(&crate::options::mask_url_passwords(&job.url));
     let is_cancelled = AtomicBool::new(false);
@@ -166,30 +165,26 @@ fn run_job(stream: &TcpStream, token: &str) -> Result<(), String> {
             send(stream, &Ok::<_, String>(()))?;
             receive::<String>(stream, JOB_BYTES_MAX, READY_TIMEOUT)?;
             stream.set_read_timeout(None)?;
+            // The controller cancels the run by closing its side of the connection.
             scope.spawn(|| {
-                while stream.peek(&mut [0]).is_err_and(|it| it.kind() == io::ErrorKind::Interrupted)
-                {
-                }
+                while stream.peek(&mut [0]).is_err_and(|it| it.kind() == Interrupted) {}
                 is_cancelled.store(true, Ordering::Relaxed);
             });
             Ok(())
         };
         let round = target.generate(&is_cancelled, &begin);
-        // Wake the watcher thread. This fails only if the connection is closed, which also wakes
-        // it.
+        // Wake the watcher thread. If this fails, the closed connection has already woken it.
         let _ = stream.shutdown(Shutdown::Read);
         round
     });
-    let Round { recorder, timeline, window, failure, busy_share, starved_share, .. } =
-        round.map_err(|it| it.to_string())?;
-    let partial = failure.map(|it| it.to_string()).or_else(interrupt::reason);
+    let round = round.map_err(text)?;
     let share = AgentResult {
-        recorder,
-        buckets: timeline.export(),
-        window,
-        partial,
-        busy_share,
-        starved_share,
+        recorder: round.recorder,
+        buckets: round.timeline.export(),
+        window: round.window,
+        partial: round.failure.map(text).or_else(interrupt::reason),
+        busy_share: round.busy_share,
+        starved_share: round.starved_share,
     };
     send(stream, &Ok::<_, String>(share)).map_err(text)
 }
@@ -197,24 +192,26 @@ fn run_job(stream: &TcpStream, token: &str) -> Result<(), String> {
 /// Runs the load on `target` from the configured agents, and merges their results.
 pub(super) fn generate(target: &RemoteTarget) -> Result<Round, Failure> {
     let options = &target.options;
-    let failed =
-        |index: usize, why: String| Failure::Agent { agent: options.agents[index].clone(), why };
+    let failed = |index: usize, reason: String| Failure::Agent {
+        agent: options.agents[index].clone(),
+        reason,
+    };
     let streams = (0..options.agents.len())
-        .map(|index| submit_job(target, index).map_err(|why| failed(index, why)));
+        .map(|index| submit_job(target, index).map_err(|reason| failed(index, reason)));
     let streams: Vec<TcpStream> = streams.collect::<Result<_, _>>()?;
     for (index, stream) in streams.iter().enumerate() {
         send(stream, &"go").map_err(|error| failed(index, error.to_string()))?;
     }
     let measure_at = Instant::now() + options.warmup;
-    let duration = options.requests.is_none().then_some(options.duration);
+    let duration = options.time_limit();
     let result_timeout = duration
         .map_or(Duration::MAX, |it| options.warmup + it + options.reply_timeout + READY_TIMEOUT);
     let (shares, server) = thread::scope(|scope| {
-        let share = |stream| {
-            receive::<Result<AgentResult, String>>(stream, RESULT_BYTES_MAX, result_timeout)
-                .map_err(|it| it.to_string())?
+        let read_result = |stream| -> Result<AgentResult, String> {
+            receive(stream, RESULT_BYTES_MAX, result_timeout).map_err(text)?
         };
-        let threads: Vec<_> = streams.iter().map(|it| scope.spawn(move || share(it))).collect();
+        let threads: Vec<_> =
+            streams.iter().map(|it| scope.spawn(move || read_result(it))).collect();
         let is_running =
             || !interrupt::is_set() && !threads.iter().all(thread::ScopedJoinHandle::is_finished);
         let server = target.observe(measure_at, duration, is_running);
@@ -224,28 +221,20 @@ pub(super) fn generate(target: &RemoteTarget) -> Result<Round, Failure> {
         // After a signal, this makes the agents send their partial results. Otherwise they have
         // already finished.
         streams.iter().for_each(|it| drop(it.shutdown(Shutdown::Write)));
-        (
-            threads
-                .into_iter()
-                .map(|it| it.join().expect("reading does not panic"))
-                .collect::<Vec<_>>(),
-            server,
-        )
+        let shares = threads.into_iter().map(|it| it.join().expect("a reader does not panic"));
+        (shares.collect::<Vec<_>>(), server)
     });
     let mut round = Round { server, ..Round::new(Vec::new(), Timeline::new(measure_at), None) };
     for (index, share) in shares.into_iter().enumerate() {
-        let share = share.map_err(|why| failed(index, why))?;
-        if share
-            .recorder
-            .by_operation()
-            .any(|(place, _)| place >= target.workload.operation_names().len())
-        {
+        let share = share.map_err(|reason| failed(index, reason))?;
+        let operation_count = target.workload.operation_names().len();
+        if share.recorder.by_operation().any(|(operation, _)| operation >= operation_count) {
             return Err(failed(index, "it ran a different workload".to_owned()));
         }
         round.recorder.add(&share.recorder);
         round.timeline.import(&share.buckets);
         round.window = round.window.max(share.window);
-        round.failure = round.failure.or_else(|| share.partial.map(|why| failed(index, why)));
+        round.failure = round.failure.or_else(|| share.partial.map(|reason| failed(index, reason)));
         round.busy_share = round.busy_share.max(share.busy_share);
         round.starved_share = round.starved_share.max(share.starved_share);
     }
@@ -254,18 +243,19 @@ pub(super) fn generate(target: &RemoteTarget) -> Result<Round, Failure> {
 
 /// Sends the job to an agent, and returns the connection once the agent is ready to start.
 fn submit_job(target: &RemoteTarget, index: usize) -> Result<TcpStream, String> {
-    let text = |error: io::Error| error.to_string();
-    let (agents, version) = (&target.options.agents, env!("CARGO_PKG_VERSION").to_owned());
-    let (url, arguments) = (target.url.clone(), target.options.arguments());
-    let job = Job { token: token()?, version, url, arguments, index, count: agents.len() };
-    let address = agents[index]
-        .to_socket_addrs()
-        .map_err(text)?
-        .next()
-        .ok_or("the name resolves to no address")?;
-    let is_local = |it: &super::address::Endpoint| {
-        it.address.as_socket().is_none_or(|it| it.ip().is_loopback())
+    let agents = &target.options.agents;
+    let job = Job {
+        token: token()?,
+        version: VERSION.to_owned(),
+        url: target.url.clone(),
+        arguments: target.options.arguments(),
+        index,
+        count: agents.len(),
     };
+    let mut addresses = agents[index].to_socket_addrs().map_err(text)?;
+    let address = addresses.next().ok_or("the name resolves to no address")?;
+    let is_local =
+        |server: &Endpoint| server.address.as_socket().is_none_or(|it| it.ip().is_loopback());
     if !address.ip().is_loopback() && target.address.endpoints.iter().any(is_local) {
         return Err(format!(
             "{} is local to this machine: give an address that the agent can reach",

@@ -4,11 +4,11 @@
 //! # Invariants
 //!
 //! - Replies match the in-flight requests in order.
-//! - No request is pushed until all replies to the greeting have arrived.
+//! - No request is pushed until all replies to the handshake have arrived.
 //! - Buffers are reused, and grow to fit the largest batch and the largest reply.
 
 use std::collections::VecDeque;
-use std::io::{self, Read, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,7 +21,7 @@ use super::address::{Address, Endpoint, Protocol};
 use super::encode::{encode, encode_set, encode_wait};
 use super::memcached;
 use super::tls::Stream;
-use crate::workload::{CommandTemplate, Generator, Operation, Pick};
+use crate::workload::{CustomCommand, Generator, Operation, Pick};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -31,7 +31,7 @@ const INPUT_BYTES: usize = 64 * 1024;
 /// The kind of request to which a reply belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// A command of the greeting.
+    /// A command of the handshake.
     Greeting,
     /// The `ASKING` that precedes a request for a migrating slot.
     Asking,
@@ -43,6 +43,7 @@ pub(super) enum Stage {
     Write,
 }
 
+/// A request that awaits its reply.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sent {
     /// The intended start time.
@@ -82,9 +83,7 @@ impl Sent {
 
 /// The result of [`Connection::receive`].
 pub(super) enum Received {
-    /// Some bytes have arrived.
     Bytes,
-    /// No data is available yet.
     Nothing,
     /// The connection has closed, for the given reason.
     End(String),
@@ -106,7 +105,7 @@ pub(super) struct Connection {
     /// True if epoll is watching the socket for writability.
     pub(super) awaits_writable: bool,
     address: Arc<Address>,
-    commands: Arc<[CommandTemplate]>,
+    commands: Arc<[CustomCommand]>,
     /// True if the reply to the oldest write has arrived, but the reply to its `WAIT` has not.
     is_front_written: bool,
     /// True if the next reply belongs to the `WAIT` after a rejected write, and must be discarded.
@@ -125,7 +124,7 @@ impl Connection {
     /// Connects to one of the servers, blocking until the connection is established.
     pub(super) fn open(
         address: &Arc<Address>,
-        commands: &Arc<[CommandTemplate]>,
+        commands: &Arc<[CustomCommand]>,
         endpoint: usize,
     ) -> io::Result<Self> {
         let socket = address.endpoints[endpoint].connect(CONNECT_TIMEOUT)?;
@@ -136,7 +135,7 @@ impl Connection {
     /// Starts a non-blocking connect to one of the servers.
     pub(super) fn start(
         address: &Arc<Address>,
-        commands: &Arc<[CommandTemplate]>,
+        commands: &Arc<[CustomCommand]>,
         endpoint: usize,
     ) -> io::Result<Self> {
         let server = &address.endpoints[endpoint].address;
@@ -154,7 +153,7 @@ impl Connection {
     fn new(
         socket: Socket,
         address: &Arc<Address>,
-        commands: &Arc<[CommandTemplate]>,
+        commands: &Arc<[CustomCommand]>,
         endpoint: usize,
     ) -> io::Result<Self> {
         let Endpoint { address: server, host } = &address.endpoints[endpoint];
@@ -184,9 +183,8 @@ impl Connection {
         };
         for command in &address.greeting {
             connection.output.extend_from_slice(command);
-            connection
-                .in_flight
-                .push_back(Sent { stage: Stage::Greeting, ..Sent::new(Pick::NONE, now, now) });
+            let sent = Sent { stage: Stage::Greeting, ..Sent::new(Pick::NONE, now, now) };
+            connection.in_flight.push_back(sent);
         }
         Ok(connection)
     }
@@ -232,7 +230,6 @@ impl Connection {
         }
     }
 
-    /// Returns true if all output has been written.
     #[inline]
     pub(super) fn is_flushed(&self) -> bool {
         self.output.is_empty() && !self.stream.wants_write()
@@ -247,10 +244,10 @@ impl Connection {
         self.stream.flush()?;
         while self.written < self.output.len() {
             match self.stream.write(&self.output[self.written..]) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(0) => return Err(ErrorKind::WriteZero.into()),
                 Ok(written) => self.written += written,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(false),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(false),
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
@@ -269,18 +266,14 @@ impl Connection {
                 self.filled += read;
                 Received::Bytes
             }
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted
-                ) =>
-            {
-                Received::Nothing
-            }
-            Err(error) => Received::End(error.to_string()),
+            Err(error) => match error.kind() {
+                ErrorKind::WouldBlock | ErrorKind::Interrupted => Received::Nothing,
+                _ => Received::End(error.to_string()),
+            },
         }
     }
 
+    /// Compacts or grows the input buffer so that at least half of it is free.
     #[inline]
     fn reserve_input(&mut self) {
         if self.taken == self.filled {
@@ -296,11 +289,8 @@ impl Connection {
         }
     }
 
-    /// Returns the next complete reply, if one has arrived.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message if the input is not a valid reply.
+    /// Returns the next complete reply, if one has arrived. A write and its `WAIT` yield a single
+    /// reply, which is an error if too few replicas acknowledged. Fails on malformed input.
     #[inline]
     pub(super) fn take_reply(&mut self) -> Result<Option<ScannedReply>, String> {
         loop {

@@ -17,11 +17,8 @@ const PROGRAMS: [(&str, &str); 4] = [
 ];
 
 /// Resolves `url` to an address, which lists all primaries if requests are routed by slot. Also
-/// returns the server's name and version if it reports them.
-///
-/// # Errors
-///
-/// Fails if no server is reachable. Individual members of a cluster may be down.
+/// returns the server's name and version if it reports them. Fails if no server is reachable.
+/// Individual members of a cluster may be down.
 pub(super) fn discover(url: &str) -> Result<(Address, Option<String>), Failure> {
     let mut address = Address::parse(url)?;
     let mut probes: Vec<_> =
@@ -56,8 +53,8 @@ fn program(info: &Info) -> Option<String> {
 }
 
 /// Parses a `CLUSTER SLOTS` reply into the primaries, as `HOST:PORT`, and the primary index of each
-/// slot. A node without a known host name is assumed to be on `probed_host`. An unassigned slot maps
-/// to the first primary, which will reject its requests.
+/// slot. A node without a known host name is assumed to be on `probed_host`. An unassigned slot
+/// maps to the first primary, which will reject its requests.
 fn primaries(reply: &Value, probed_host: &str) -> Option<(Vec<String>, Vec<u16>)> {
     let Value::Array(ranges) = reply else { return None };
     let (mut servers, mut owners) = (Vec::new(), vec![0; SLOT_COUNT.into()]);

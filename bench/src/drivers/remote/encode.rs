@@ -4,14 +4,13 @@ use std::time::Duration;
 
 use gridkv_core::resp::encode_command;
 
-use crate::workload::{CommandTemplate, Operation, Request};
+use crate::workload::{CustomCommand, Operation, Request};
 
-/// Timeout of `WAIT`, in milliseconds.
 const WAIT_MILLIS: &[u8] = b"1000";
 
 /// Appends a request. For a read-modify-write, appends only the read.
 #[inline]
-pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>, commands: &[CommandTemplate]) {
+pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>, commands: &[CustomCommand]) {
     match request.operation {
         _ if !request.recorded.is_empty() => out.extend_from_slice(request.recorded),
         Operation::Get | Operation::ReadModifyWrite => {
@@ -39,7 +38,6 @@ pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>, commands: &[Comma
     }
 }
 
-/// Appends a `SET`.
 #[inline]
 pub(super) fn encode_set(
     out: &mut Vec<u8>,
@@ -71,7 +69,6 @@ fn encode_argument(out: &mut Vec<u8>, word: &[u8]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// Appends a `WAIT` for the given number of replicas.
 pub(super) fn encode_wait(out: &mut Vec<u8>, replicas: u32) {
     encode_command(out, &[b"WAIT", itoa::Buffer::new().format(replicas).as_bytes(), WAIT_MILLIS]);
 }
@@ -91,7 +88,7 @@ mod tests {
             rows: &rows,
             time_to_live,
         };
-        let commands = [CommandTemplate::parse("push=LPUSH {key} {value}").unwrap()];
+        let commands = [CustomCommand::parse("push=LPUSH {key} {value}").unwrap()];
         let mut out = Vec::new();
         encode(&mut out, &request, &commands);
         let text = String::from_utf8(out).unwrap();

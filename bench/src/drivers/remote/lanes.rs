@@ -38,7 +38,7 @@ pub(super) struct Redirect {
 
 impl Lanes {
     pub(super) fn new(address: &Address) -> Self {
-        let count = if address.owners.is_empty() { 1 } else { address.endpoints.len() };
+        let count = if address.routes_by_slot() { address.endpoints.len() } else { 1 };
         let lanes = (0..count).map(|_| Lane::default()).collect();
         Self { owners: address.owners.clone(), lanes, queued_count: 0 }
     }

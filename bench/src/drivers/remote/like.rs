@@ -24,6 +24,11 @@ const SIZE_COUNT: usize = 20;
 /// The key count is reduced if the data set would exceed this many bytes.
 const PAYLOAD_BYTES_MAX: f64 = (1_u64 << 30) as f64;
 
+/// Limits that keep the derived options valid.
+const CONNECTIONS_MAX: u64 = 10_000;
+const KEY_BYTES_MAX: usize = 64 << 10;
+const VALUE_BYTES_MAX: i64 = 512 << 20;
+
 /// Maps groups of server commands to a workload operation and, if needed, its command template.
 /// Each data type has its own keys, and the templates keep their values from growing without bound.
 const OPERATIONS: [(&str, &str, &str); 16] = [
@@ -46,8 +51,8 @@ const OPERATIONS: [(&str, &str, &str); 16] = [
 ];
 
 /// Connection and administration commands, which are not part of a workload.
-const OVERHEAD: &str = "acl auth client cluster command config dbsize exec gridkv hello info latency memory multi ping \
-    psync quit replconf scan select slowlog";
+const OVERHEAD: &str = "acl auth client cluster command config dbsize exec gridkv hello info \
+    latency memory multi ping psync quit replconf scan select slowlog";
 
 /// A workload profile sampled from a server.
 #[derive(Debug, Default)]
@@ -90,10 +95,9 @@ impl WorkloadProfile {
                     calls.unwrap_or(0) as f64;
             }
         }
-        let clients = probe
-            .info("INFO clients")?
-            .get("connected_clients")
-            .and_then(|it| it.parse::<u64>().ok());
+        let info = probe.info("INFO clients")?;
+        let clients = info.get("connected_clients").and_then(|it| it.parse::<u64>().ok());
+        // Do not count the probe itself.
         self.client_count =
             self.client_count.saturating_add(clients.unwrap_or(0).saturating_sub(1));
         if let Value::Integer(count) = probe.call("DBSIZE")? {
@@ -102,13 +106,11 @@ impl WorkloadProfile {
         // Keep the sample from affecting the server's eviction order. Older servers do not support
         // this.
         let _ = probe.call("CLIENT NO-TOUCH ON");
-        let share = u32::try_from(server_count).unwrap_or(u32::MAX);
-        let (deadline, wanted) = (
-            Instant::now() + SAMPLE_TIME / share,
-            self.key_sizes.len() + SAMPLE_COUNT / server_count,
-        );
+        let deadline =
+            Instant::now() + SAMPLE_TIME / u32::try_from(server_count).unwrap_or(u32::MAX);
+        let sample_len_max = self.key_sizes.len() + SAMPLE_COUNT / server_count;
         let mut cursor = 0;
-        while Instant::now() < deadline && self.key_sizes.len() < wanted {
+        while Instant::now() < deadline && self.key_sizes.len() < sample_len_max {
             cursor = self.add_page(probe, cursor)?;
             if cursor == 0 {
                 break;
@@ -121,19 +123,16 @@ impl WorkloadProfile {
     /// so its first pages are an unbiased sample.
     fn add_page(&mut self, probe: &mut Probe, cursor: u128) -> io::Result<u128> {
         let unknown = || io::Error::other("unexpected reply to SCAN");
-        let Value::Array(page) = probe.call(&format!("SCAN {cursor} COUNT 200 TYPE string"))?
-        else {
-            return Err(unknown());
-        };
+        let reply = probe.call(&format!("SCAN {cursor} COUNT 200 TYPE string"))?;
+        let Value::Array(page) = reply else { return Err(unknown()) };
         let [Value::Bulk(next), Value::Array(keys)] = &page[..] else { return Err(unknown()) };
         let keys = keys
             .iter()
             .filter_map(|it| if let Value::Bulk(key) = it { Some(&key[..]) } else { None });
-        let strlen_commands: Vec<Vec<&[u8]>> = keys.map(|key| vec![b"STRLEN", key]).collect();
-        for (strlen_command, reply) in strlen_commands.iter().zip(probe.call_all(&strlen_commands)?)
-        {
-            if let Value::Integer(len @ 1..=0x2000_0000) = reply {
-                self.key_sizes.push(strlen_command[1].len());
+        let commands: Vec<Vec<&[u8]>> = keys.map(|key| vec![b"STRLEN", key]).collect();
+        for (command, reply) in commands.iter().zip(probe.call_all(&commands)?) {
+            if let Value::Integer(len @ 1..=VALUE_BYTES_MAX) = reply {
+                self.key_sizes.push(command[1].len());
                 self.value_sizes.push(len as usize);
             }
         }
@@ -145,60 +144,51 @@ impl WorkloadProfile {
     #[must_use]
     pub fn arguments(&self) -> Vec<(&'static [&'static str], Vec<String>)> {
         let mut arguments: Vec<(&[&str], Vec<String>)> = Vec::new();
-        let mix = self.mix();
-        if !mix.is_empty() {
-            let weights: Vec<String> =
-                mix.iter().map(|(name, _, calls)| format!("{name}={calls}")).collect();
-            let own = mix
-                .iter()
-                .filter(|it| !it.1.is_empty())
-                .map(|it| format!("--command={}={}", it.0, it.1));
-            arguments.push((
-                &["mix", "reads", "workload"],
-                own.chain([format!("--mix={}", weights.join(","))]).collect(),
-            ));
+        if let Some(mix) = self.mix_arguments() {
+            arguments.push((&["mix", "reads", "workload"], mix));
         }
         if self.client_count > 0 {
-            arguments.push((
-                &["connections"],
-                vec![format!("--connections={}", self.client_count.min(10_000))],
-            ));
+            let connections = self.client_count.min(CONNECTIONS_MAX);
+            arguments.push((&["connections"], vec![format!("--connections={connections}")]));
         }
         if !self.key_sizes.is_empty() {
             let mean = |sizes: &[usize]| sizes.iter().sum::<usize>() as f64 / sizes.len() as f64;
-            let fitting =
-                (PAYLOAD_BYTES_MAX / (mean(&self.key_sizes) + mean(&self.value_sizes))) as u64;
-            let key_count = self.key_count.min(fitting).max(1);
-            // A key needs space for `key:` and its digits.
-            let shortest = 4 + key_count.to_string().len();
-            let key_sizes: Vec<usize> =
-                self.key_sizes.iter().map(|it| (*it).clamp(shortest, 64 << 10)).collect();
+            let entry_bytes = mean(&self.key_sizes) + mean(&self.value_sizes);
+            let key_count = self.key_count.min((PAYLOAD_BYTES_MAX / entry_bytes) as u64).max(1);
+            let key_bytes_min = format!("key:{key_count}").len();
+            let key_sizes = self.key_sizes.iter().map(|&it| it.clamp(key_bytes_min, KEY_BYTES_MAX));
+            let key_sizes = weighted(key_sizes.collect());
+            let value_sizes = weighted(self.value_sizes.clone());
             arguments.push((&["keys"], vec![format!("--keys={key_count}")]));
-            arguments.push((&["key_size"], vec![format!("--key-size={}", weighted(key_sizes))]));
-            arguments.push((
-                &["value_size"],
-                vec![format!("--value-size={}", weighted(self.value_sizes.clone()))],
-            ));
+            arguments.push((&["key_size"], vec![format!("--key-size={key_sizes}")]));
+            arguments.push((&["value_size"], vec![format!("--value-size={value_sizes}")]));
         }
         arguments
     }
 
-    /// Returns the operations that correspond to the server's commands, with their templates and
-    /// call counts.
-    fn mix(&self) -> Vec<(&'static str, &'static str, f64)> {
-        let calls = |names: &str| names.split(' ').filter_map(|it| self.calls.get(it)).sum::<f64>();
+    /// Returns `--command` and `--mix` for the operations above 0.1 % of the calls, if any.
+    fn mix_arguments(&self) -> Option<Vec<String>> {
         let all: f64 = self.calls.values().sum();
-        let operations =
-            OPERATIONS.iter().map(|(names, name, command)| (*name, *command, calls(names)));
-        operations.filter(|it| it.2 > all / 1000.0).collect()
+        let (mut arguments, mut weights) = (Vec::new(), Vec::new());
+        for (commands, name, template) in OPERATIONS {
+            let calls: f64 = commands.split(' ').filter_map(|it| self.calls.get(it)).sum();
+            if calls > all / 1000.0 {
+                weights.push(format!("{name}={calls}"));
+                if !template.is_empty() {
+                    arguments.push(format!("--command={name}={template}"));
+                }
+            }
+        }
+        arguments.push(format!("--mix={}", weights.join(",")));
+        (!weights.is_empty()).then_some(arguments)
     }
 
-    /// Describes the sample and the commands that the workload omits.
+    /// Describes the sample, and the commands above 1 % of the calls that the workload omits.
     #[must_use]
     pub fn describe(&self) -> String {
         let all: f64 = self.calls.values().sum();
         let is_known =
-            |name: &str| OPERATIONS.iter().any(|it| it.0.split(' ').any(|it| it == name));
+            |name: &str| OPERATIONS.iter().flat_map(|it| it.0.split(' ')).any(|it| it == name);
         let others =
             self.calls.iter().filter(|(name, calls)| !is_known(name) && **calls > all / 100.0);
         let others: Vec<String> =
@@ -244,8 +234,8 @@ mod tests {
             value_sizes: [vec![100; 90], vec![5_000; 10]].concat(),
         };
         let arguments: Vec<String> = profile.arguments().into_iter().flat_map(|it| it.1).collect();
-        let expected = "--command=hset=HSET hash:{key} field {value} --mix=get=700,hset=100 --connections=7 \
-                        --keys=1810694 --key-size=11 --value-size=100:90,5000:10";
+        let expected = "--command=hset=HSET hash:{key} field {value} --mix=get=700,hset=100 \
+            --connections=7 --keys=1810694 --key-size=11 --value-size=100:90,5000:10";
         assert_eq!(arguments.join(" "), expected);
         assert!(profile.describe().ends_with("omitted: xadd 20 %"));
     }

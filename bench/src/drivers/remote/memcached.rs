@@ -7,7 +7,6 @@ use gridkv_core::resp::{ReplyKind, ScannedReply};
 
 use crate::workload::{Operation, Request};
 
-/// The maximum key size.
 pub(super) const KEY_BYTES_MAX: usize = 250;
 
 /// The maximum length of a reply line.
@@ -16,7 +15,6 @@ const LINE_BYTES_MAX: usize = 2048;
 /// memcached interprets longer expiry times as Unix timestamps.
 const EXPIRY_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Returns an error message if `operation` is not supported.
 pub(super) fn refusal(operation: Operation) -> Option<&'static str> {
     match operation {
         Operation::Exists => Some("memcached:// does not support exists"),
@@ -34,9 +32,7 @@ pub(super) fn encode(out: &mut Vec<u8>, request: &Request<'_>) {
         Operation::Set | Operation::Insert => {
             encode_store(out, b"set ", request.key, request.value, request.time_to_live);
         }
-        Operation::Append => {
-            encode_store(out, b"append ", request.key, request.value, None);
-        }
+        Operation::Append => encode_store(out, b"append ", request.key, request.value, None),
         Operation::Scan => {
             out.extend_from_slice(b"get");
             request.rows.iter().for_each(|row| write_all(out, &[b" ", row]));
@@ -75,16 +71,14 @@ pub(super) fn scan(input: &[u8]) -> Result<Option<ScannedReply>, String> {
     loop {
         let rest = &input[taken..];
         let Some(end) = rest.iter().take(LINE_BYTES_MAX).position(|it| *it == b'\n') else {
-            return if rest.len() < LINE_BYTES_MAX {
-                Ok(None)
-            } else {
-                Err("reply line is too long".to_owned())
-            };
+            let is_too_long = rest.len() >= LINE_BYTES_MAX;
+            return if is_too_long { Err("reply line is too long".to_owned()) } else { Ok(None) };
         };
         let line = rest[..end].trim_ascii_end();
         taken += end + 1;
         let word = line.split(|it| *it == b' ').next().unwrap_or_default();
         kind = match word {
+            // `VALUE <key> <flags> <bytes>`, followed by the data and CRLF.
             b"VALUE" => {
                 let len = line.split(|it| *it == b' ').nth(3).and_then(parse);
                 let len = len.ok_or_else(|| format!("{:?}", String::from_utf8_lossy(line)))?;
@@ -95,10 +89,9 @@ pub(super) fn scan(input: &[u8]) -> Result<Option<ScannedReply>, String> {
                 ReplyKind::Value
             }
             b"END" => return Ok(Some(ScannedReply { len: taken, kind })),
-            b"STORED" | b"DELETED" | b"OK" => ReplyKind::Value,
+            b"STORED" | b"DELETED" | b"OK" | b"VERSION" => ReplyKind::Value,
             b"NOT_FOUND" | b"NOT_STORED" => ReplyKind::Null,
             b"ERROR" | b"CLIENT_ERROR" | b"SERVER_ERROR" => ReplyKind::Error,
-            b"VERSION" => ReplyKind::Value,
             number if parse(number).is_some() => ReplyKind::Value,
             _ => return Err(format!("{:?}", String::from_utf8_lossy(line))),
         };
@@ -134,7 +127,6 @@ mod tests {
         assert_eq!(kinds(input), [Value, Value, Null, Null, Value, Value, Error]);
     }
 
-    /// An incomplete reply is not an error.
     #[test]
     fn partial_reply_is_waited_for() {
         let input = b"VALUE k 0 5\r\nabcde\r\nEND\r\n";

@@ -28,16 +28,16 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::{
     Failure, GeneratorCost, Idle, LoadMemory, Loading, Measurement, Preparation, ServerCost,
-    Target, pin,
+    Target, ThreadTime, pin,
 };
 use crate::interrupt;
 use crate::options::MeasureOptions;
 use crate::pace::{Schedule, ThreadShare};
-use crate::proc::{CpuTime, ServerProcess, online_cpus};
+use crate::proc::{CpuUsage, ServerProcess, online_cpus};
 use crate::progress::{Goal, Progress};
 use crate::record::Recorder;
 use crate::timeline::Timeline;
-use crate::workload::{CommandTemplate, Generator, Operation, Part, Workload};
+use crate::workload::{CustomCommand, Generator, Operation, Part, Workload};
 
 pub use address::{PASSWORD_VARIABLE, Readiness};
 pub use like::WorkloadProfile;
@@ -66,25 +66,33 @@ pub struct RemoteTarget {
 /// A callback that runs every few milliseconds during a measurement, with the time since its start.
 pub type OnTick = Box<dyn FnMut(Duration)>;
 
+/// The merged results of all load threads.
 struct Round {
     recorder: Recorder,
     timeline: Arc<Timeline>,
     window: Duration,
     failure: Option<Failure>,
-    /// The server's CPU time and run queue wait time during the measurement.
-    server: Option<(CpuTime, Duration)>,
+    server: Option<CpuUsage>,
     busy_share: f64,
     starved_share: f64,
 }
 
-/// The work of the load threads in a round.
+/// What one load thread sends.
+struct ThreadLoad {
+    requests: Generator,
+    schedule: Option<Schedule>,
+    end: End,
+    pipeline: usize,
+}
+
+/// The parameters of the load phase or of a measurement.
 #[derive(Clone, Copy)]
 struct Task<'a> {
     warmup: Duration,
     /// `None` if the run measures a fixed number of requests.
     duration: Option<Duration>,
     goal: Goal,
-    /// Stops the round early when set.
+    /// Stops the phase early when set.
     is_cancelled: &'a AtomicBool,
     /// Called once all connections are open. The load starts when it returns.
     begin: &'a dyn Fn() -> io::Result<()>,
@@ -98,6 +106,7 @@ impl RemoteTarget {
     ///
     /// Fails if no server is reachable, or if the address or the workload is not supported.
     pub fn open(url: &str, workload: Workload, options: MeasureOptions) -> Result<Self, Failure> {
+        // Check before connecting, and again once it is known whether requests are routed by slot.
         check(&Address::parse(url)?, &workload)?;
         let (address, program) = discovery::discover(url)?;
         check(&address, &workload)?;
@@ -106,10 +115,9 @@ impl RemoteTarget {
             Some(path) => ServerProcess::at_path(path),
             None => it.address.as_socket().and_then(ServerProcess::find),
         });
-        let mut processes = servers.chain(address.peers.iter().copied().map(ServerProcess::find));
+        let processes = servers.chain(address.peers.iter().copied().map(ServerProcess::find));
         // If one process cannot be found, the total CPU time is unknown.
-        let first = processes.next().flatten();
-        let server = processes.fold(first, |all, one| Some(all?.with(one?)));
+        let server = processes.reduce(|a, b| Some(a?.with(b?))).flatten();
         let client_cpus = match &options.client_cpus {
             Some(list) => list.0.clone(),
             None => server.as_ref().map(free_cpus).unwrap_or_default(),
@@ -141,21 +149,21 @@ impl RemoteTarget {
 
     fn load(&self) -> Result<Loading, Failure> {
         let resident = || self.server.as_ref().and_then(ServerProcess::resident_bytes);
-        let was_empty = self.is_empty();
+        let was_empty = Probe::open(&self.address, 0).ok().and_then(|mut probe| probe.is_empty());
         let before = resident();
         let thread_count = self.options.threads as u64;
-        let goal = Goal::Loading(self.workload.key_count);
         let task = Task {
             warmup: Duration::ZERO,
             duration: None,
-            goal,
+            goal: Goal::Loading(self.workload.key_count),
             is_cancelled: interrupt::flag(),
             begin: &|| Ok(()),
         };
-        let round = self.run_threads(task, |thread, _, _| {
+        let round = self.run_threads(task, |thread, _| {
             let keys = self.workload.loading_range(thread as u64, thread_count);
             let end = End::After(keys.end - keys.start);
-            (self.workload.loading(keys), None, end, LOADING_PIPELINE)
+            let requests = self.workload.loading(keys);
+            ThreadLoad { requests, schedule: None, end, pipeline: LOADING_PIPELINE }
         })?;
         if let Some(failure) = round.failure {
             return Err(failure);
@@ -166,7 +174,7 @@ impl RemoteTarget {
                 target: self.address.name(),
                 refused: keys - round.recorder.completed,
                 keys,
-                first: errors.first_error_reply.unwrap_or_else(|| "connection lost".to_owned()),
+                first_error: errors.first_error_reply.unwrap_or_else(|| "connection lost".into()),
             });
         }
         let memory = before.zip(resident()).filter(|_| self.options.report_rss);
@@ -180,11 +188,6 @@ impl RemoteTarget {
             memory: memory
                 .map(|(before, after)| LoadMemory::new(before, after, &self.workload, was_empty)),
         })
-    }
-
-    /// Returns true if the server holds no keys, or `None` if that is unknown.
-    fn is_empty(&self) -> Option<bool> {
-        Probe::open(&self.address, 0).ok()?.is_empty()
     }
 
     fn open_idle(&mut self, count: usize) -> Result<Idle, Failure> {
@@ -209,7 +212,7 @@ impl RemoteTarget {
     /// per primary if requests are routed by slot.
     fn connection_count(&self) -> usize {
         let lane_count = self.address.endpoints.len() / self.address.alternative_count();
-        let share = share_of(self.options.connections as u64, self.machine) as usize;
+        let share = self.machine.portion(self.options.connections as u64) as usize;
         share.max(self.options.threads * lane_count)
     }
 
@@ -218,7 +221,7 @@ impl RemoteTarget {
         let (threads, commands) = (self.options.threads, self.workload.commands.clone().into());
         let mut all: Vec<Vec<Connection>> = (0..threads).map(|_| Vec::new()).collect();
         for index in 0..self.connection_count() {
-            let server = if self.address.owners.is_empty() { index } else { index / threads };
+            let server = if self.address.routes_by_slot() { index / threads } else { index };
             all[index % threads].push(self.connect(&commands, server)?);
         }
         Ok(all)
@@ -227,7 +230,7 @@ impl RemoteTarget {
     /// Connects to the server at `index`, or to the next reachable one.
     fn connect(
         &self,
-        commands: &Arc<[CommandTemplate]>,
+        commands: &Arc<[CustomCommand]>,
         index: usize,
     ) -> Result<Connection, Failure> {
         let server_count = self.address.endpoints.len();
@@ -254,12 +257,11 @@ impl RemoteTarget {
     }
 
     /// Runs all load threads through warm-up and then until the duration has elapsed or each has
-    /// sent its share of requests. Given a thread index, the start of the round and the end of
-    /// warm-up, `plan` returns the thread's requests, schedule, end condition and pipeline depth.
+    /// sent its share of requests. `thread_load` takes a thread index and the start of warm-up.
     fn run_threads(
         &self,
         task: Task<'_>,
-        plan: impl Fn(usize, Instant, Instant) -> (Generator, Option<Schedule>, End, usize),
+        thread_load: impl Fn(usize, Instant) -> ThreadLoad,
     ) -> Result<Round, Failure> {
         let connections = self.connect_all()?;
         (task.begin)()
@@ -269,7 +271,7 @@ impl RemoteTarget {
         let timeline = Timeline::new(measure_at);
         let mut drivers = Vec::new();
         for (thread, connections) in connections.into_iter().enumerate() {
-            let (requests, schedule, end, pipeline) = plan(thread, start, measure_at);
+            let ThreadLoad { requests, schedule, end, pipeline } = thread_load(thread, start);
             let end_at = task.duration.map(|it| measure_at + it);
             let plan = Plan {
                 address: Arc::clone(&self.address),
@@ -316,26 +318,25 @@ impl RemoteTarget {
         Ok(Round { server, ..Round::new(outcomes, timeline, duration) })
     }
 
-    /// Waits until the measurement window ends or `is_running` returns false. Returns the server's CPU
-    /// time and run queue wait time within the window.
+    /// Waits until the measurement window ends or `is_running` returns false. Returns the server's
+    /// CPU usage within the window.
     fn observe(
         &self,
         measure_at: Instant,
         duration: Option<Duration>,
         mut is_running: impl FnMut() -> bool,
-    ) -> Option<(CpuTime, Duration)> {
+    ) -> Option<CpuUsage> {
         let mut read_at = |until: Option<Instant>| {
             let left =
                 || until.map_or(Duration::MAX, |it| it.saturating_duration_since(Instant::now()));
             while !left().is_zero() && is_running() {
                 thread::sleep(left().min(WATCH_INTERVAL));
             }
-            let server = self.server.as_ref()?;
-            Some((server.cpu_time()?, server.cpu_wait()?))
+            self.server.as_ref()?.cpu_usage()
         };
-        let (before, after) =
-            (read_at(Some(measure_at)), read_at(duration.map(|it| measure_at + it)));
-        Some((after?.0.since(before?.0), after?.1.saturating_sub(before?.1)))
+        let before = read_at(Some(measure_at));
+        let after = read_at(duration.map(|it| measure_at + it));
+        Some(after?.since(before?))
     }
 
     /// Generates this machine's share of the load.
@@ -345,31 +346,27 @@ impl RemoteTarget {
         begin: &dyn Fn() -> io::Result<()>,
     ) -> Result<Round, Failure> {
         let (options, machine) = (&self.options, self.machine);
-        let duration = options.requests.is_none().then_some(options.duration);
-        let goal = options
-            .requests
-            .map_or(Goal::Duration(options.duration), |it| Goal::Requests(share_of(it, machine)));
+        let duration = options.time_limit();
+        let request_count = options.requests.map(|total| machine.portion(total));
+        let goal = request_count.map_or(Goal::Duration(options.duration), Goal::Requests);
         let task = Task { warmup: options.warmup, duration, goal, is_cancelled, begin };
-        self.run_threads(task, |thread, start, measure_at| {
+        self.run_threads(task, |thread, start| {
             let thread = machine.thread * options.threads + thread;
             let share =
                 ThreadShare { thread, thread_count: machine.thread_count * options.threads };
             let schedule = options.pace().schedule(start, share, self.workload.schedule_seed());
-            let end = options.requests.map_or(End::At(measure_at + options.duration), |it| {
-                End::After(share_of(it, share))
-            });
+            let end = match options.requests {
+                Some(total) => End::After(share.portion(total)),
+                None => End::At(start + options.warmup + options.duration),
+            };
             let in_flight_max =
                 (self.connection_count().div_ceil(options.threads) * options.pipeline) as u64;
             let part =
                 Part { index: thread as u64, count: share.thread_count as u64, in_flight_max };
-            (self.workload.requests(part), schedule, end, options.pipeline)
+            let requests = self.workload.requests(part);
+            ThreadLoad { requests, schedule, end, pipeline: options.pipeline }
         })
     }
-}
-
-/// Returns one thread's share of `total`.
-fn share_of(total: u64, ThreadShare { thread, thread_count }: ThreadShare) -> u64 {
-    total / thread_count as u64 + u64::from((thread as u64) < total % thread_count as u64)
 }
 
 impl Round {
@@ -377,14 +374,12 @@ impl Round {
         let measure_at = timeline.origin();
         let mut recorder = Recorder::default();
         let mut failure = None;
-        let (mut busy, mut starved, mut wall) = (0.0, 0.0, f64::MIN_POSITIVE);
+        let mut time = ThreadTime::default();
         let mut finished_at = measure_at;
         for outcome in outcomes {
             recorder.add(&outcome.recorder);
             failure = failure.or(outcome.failure);
-            busy += outcome.cpu.as_secs_f64();
-            starved += outcome.cpu_wait.as_secs_f64();
-            wall += outcome.wall.as_secs_f64();
+            time.merge(outcome.time);
             finished_at = finished_at.max(outcome.finished_at);
         }
         let measured = finished_at - measure_at;
@@ -393,7 +388,7 @@ impl Round {
             Some(duration) => measured.min(duration),
             None => measured,
         };
-        let (busy_share, starved_share) = (busy / wall, starved / wall);
+        let (busy_share, starved_share) = (time.busy_share(), time.starved_share());
         Self { recorder, timeline, window, failure, server: None, busy_share, starved_share }
     }
 }
@@ -401,11 +396,9 @@ impl Round {
 impl Target for RemoteTarget {
     fn prepare(&mut self) -> Result<Preparation, Failure> {
         let loading = if self.options.load { Some(self.load()?) } else { None };
-        let idle_connections = match self.options.idle_connections {
-            Some(count) => Some(self.open_idle(count)?),
-            None => None,
-        };
-        let primaries = (!self.address.owners.is_empty()).then_some(self.address.endpoints.len());
+        let idle_count = self.options.idle_connections;
+        let idle_connections = idle_count.map(|count| self.open_idle(count)).transpose()?;
+        let primaries = self.address.routes_by_slot().then_some(self.address.endpoints.len());
         Ok(Preparation { program: self.program.clone(), primaries, loading, idle_connections })
     }
 
@@ -417,14 +410,13 @@ impl Target for RemoteTarget {
         } else {
             agent::generate(self)?
         };
-        let server =
-            self.server.as_ref().zip(round.server).map(|(server, (cpu, cpu_wait))| ServerCost {
-                includes_callers: false,
-                process_ids: server.process_ids().to_vec(),
-                pinned_cpus: server.pinned_cpus(),
-                cpu,
-                cpu_wait,
-            });
+        let server = self.server.as_ref().zip(round.server).map(|(server, usage)| ServerCost {
+            includes_callers: false,
+            process_ids: server.process_ids().to_vec(),
+            pinned_cpus: server.pinned_cpus(),
+            cpu: usage.time,
+            cpu_wait: usage.wait,
+        });
         Ok(Measurement {
             operation_names: self.workload.operation_names(),
             recorder: round.recorder,
@@ -444,10 +436,9 @@ impl Target for RemoteTarget {
     }
 }
 
-/// Checks that the servers support the workload.
 fn check(address: &Address, workload: &Workload) -> Result<(), Failure> {
-    let unsupported = |why: String| Err(Failure::Unsupported { target: address.name(), why });
-    if !address.owners.is_empty() && workload.mix.has(Operation::Scan) {
+    let unsupported = |reason: String| Err(Failure::Unsupported { target: address.name(), reason });
+    if address.routes_by_slot() && workload.mix.has(Operation::Scan) {
         return unsupported("the keys of a scan span several slots".to_owned());
     }
     if address.wait.is_some() && !workload.commands.is_empty() {
@@ -456,12 +447,10 @@ fn check(address: &Address, workload: &Workload) -> Result<(), Failure> {
     if address.protocol == Protocol::Resp {
         return Ok(());
     }
-    let refused = workload.mix.parts().iter().find_map(|it| memcached::refusal(it.0));
-    if let Some(why) = refused {
-        return unsupported(why.to_owned());
+    if let Some(reason) = workload.mix.parts().iter().find_map(|it| memcached::refusal(it.0)) {
+        return unsupported(reason.to_owned());
     }
-    let key_bytes = workload.key_sizes.max();
-    if key_bytes > memcached::KEY_BYTES_MAX {
+    if workload.key_sizes.max() > memcached::KEY_BYTES_MAX {
         return unsupported(format!("the maximum key size is {} B", memcached::KEY_BYTES_MAX));
     }
     Ok(())

@@ -12,7 +12,6 @@ use crate::drivers::Failure;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum size of a reply, in bytes.
 const REPLY_BYTES_MAX: usize = 16 << 20;
 
 /// The fields of an `INFO` reply, by name.
@@ -25,7 +24,7 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    /// Connects to one of the servers, sends the greeting, and checks that the server replies.
+    /// Connects to one of the servers, sends the handshake, and checks that the server replies.
     pub(super) fn open(address: &Address, endpoint: usize) -> Result<Self, Failure> {
         let server = &address.endpoints[endpoint];
         let target = || server.name();
@@ -58,7 +57,8 @@ impl Probe {
                 // A server without `HELLO` echoes its arguments, which include the password.
                 let text = text.split(", with args").next().unwrap_or_default();
                 let hint = if text.starts_with("NOAUTH") {
-                    "; give the password as resp://USER:PASSWORD@HOST:PORT or in GRIDKV_BENCH_PASSWORD"
+                    "; give the password as resp://USER:PASSWORD@HOST:PORT or in \
+                     GRIDKV_BENCH_PASSWORD"
                 } else {
                     ""
                 };
@@ -136,18 +136,13 @@ impl Probe {
                 Protocol::Resp => scanner.scan(&input).map_err(|error| error.to_string()),
                 Protocol::Memcached => memcached::scan(&input),
             };
-            match found.map_err(|cause| io::Error::new(io::ErrorKind::InvalidData, cause))? {
-                Some(reply) => {
-                    let text = String::from_utf8_lossy(&input[..reply.len]);
-                    return Ok((reply.kind, text.trim_start_matches('-').trim_end().to_owned()));
-                }
-                None if input.len() > REPLY_BYTES_MAX => {
-                    return Err(io::Error::new(
-                        io::ErrorKind::InvalidData,
-                        "the reply is too long",
-                    ));
-                }
-                None => {}
+            let invalid = |cause: String| io::Error::new(io::ErrorKind::InvalidData, cause);
+            if let Some(reply) = found.map_err(invalid)? {
+                let text = String::from_utf8_lossy(&input[..reply.len]);
+                return Ok((reply.kind, text.trim_start_matches('-').trim_end().to_owned()));
+            }
+            if input.len() > REPLY_BYTES_MAX {
+                return Err(invalid("the reply is too long".to_owned()));
             }
         }
     }

@@ -14,6 +14,7 @@ use rustls::{
 };
 use socket2::Socket;
 
+/// The server certificates that a client accepts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Trust {
     System,
@@ -21,15 +22,9 @@ pub(super) enum Trust {
     AnyCertificate,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) struct Tls {
     config: Arc<ClientConfig>,
-}
-
-impl fmt::Debug for Tls {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Tls")
-    }
 }
 
 impl Tls {
@@ -38,26 +33,14 @@ impl Tls {
         let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()
             .map_err(|error| error.to_string())?;
-        let config = match trust {
+        let builder = match trust {
             Trust::AnyCertificate => builder
                 .dangerous()
-                .with_custom_certificate_verifier(Arc::new(AnyCertificate { provider }))
-                .with_no_client_auth(),
-            Trust::File(path) => {
-                builder.with_root_certificates(roots_of(path)?).with_no_client_auth()
-            }
-            Trust::System => {
-                let mut roots = RootCertStore::empty();
-                roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-                if roots.is_empty() {
-                    return Err(
-                        "the system has no trusted certificates: specify ca=FILE".to_owned()
-                    );
-                }
-                builder.with_root_certificates(roots).with_no_client_auth()
-            }
+                .with_custom_certificate_verifier(Arc::new(AnyCertificate { provider })),
+            Trust::File(path) => builder.with_root_certificates(roots_of(path)?),
+            Trust::System => builder.with_root_certificates(system_roots()?),
         };
-        Ok(Self { config: Arc::new(config) })
+        Ok(Self { config: Arc::new(builder.with_no_client_auth()) })
     }
 
     fn session(&self, host: &str) -> io::Result<ClientConnection> {
@@ -66,8 +49,18 @@ impl Tls {
     }
 }
 
+fn system_roots() -> Result<RootCertStore, String> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    if roots.is_empty() {
+        return Err("the system has no trusted certificates: specify ca=FILE".to_owned());
+    }
+    Ok(roots)
+}
+
 fn roots_of(path: &str) -> Result<RootCertStore, String> {
-    let failed = |why: &dyn fmt::Display| format!("cannot read certificates from {path}: {why}");
+    let failed =
+        |reason: &dyn fmt::Display| format!("cannot read certificates from {path}: {reason}");
     let file = File::open(path).map_err(|error| failed(&error))?;
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_reader_iter(BufReader::new(file)) {
@@ -144,21 +137,6 @@ impl Stream {
     pub(super) fn wants_write(&self) -> bool {
         self.session.as_ref().is_some_and(|it| it.wants_write())
     }
-
-    /// Writes as much buffered TLS output as the socket accepts.
-    pub(super) fn push(&mut self) -> io::Result<()> {
-        let Some(session) = &mut self.session else { return Ok(()) };
-        while session.wants_write() {
-            match session.write_tls(&mut self.socket) {
-                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Ok(_) => {}
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
-    }
 }
 
 impl Read for Stream {
@@ -189,11 +167,22 @@ impl Write for Stream {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Some(session) = &mut self.session else { return self.socket.write(bytes) };
         let taken = session.writer().write(bytes)?;
-        self.push()?;
+        self.flush()?;
         if taken == 0 { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(taken) }
     }
 
+    /// Writes as much buffered TLS output as the socket accepts; see [`Stream::wants_write`].
     fn flush(&mut self) -> io::Result<()> {
-        self.push()
+        let Some(session) = &mut self.session else { return Ok(()) };
+        while session.wants_write() {
+            match session.write_tls(&mut self.socket) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(_) => {}
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 }

@@ -6,16 +6,12 @@
 
 /// Escapes text for element content or for an attribute in single or double quotes.
 pub(super) fn escaped(text: &str) -> String {
-    replaced(text, true)
+    quoted(text).replace('"', "&quot;")
 }
 
 /// Escapes text for a single-quoted attribute. Double quotes are left as they are, which keeps JSON
 /// compact.
 pub(super) fn quoted(text: &str) -> String {
-    replaced(text, false)
-}
-
-fn replaced(text: &str, is_double_quote_replaced: bool) -> String {
     let mut safe = String::with_capacity(text.len());
     for character in text.chars() {
         match character {
@@ -23,7 +19,6 @@ fn replaced(text: &str, is_double_quote_replaced: bool) -> String {
             '<' => safe.push_str("&lt;"),
             '>' => safe.push_str("&gt;"),
             '\'' => safe.push_str("&#39;"),
-            '"' if is_double_quote_replaced => safe.push_str("&quot;"),
             '\n' | '\t' => safe.push(character),
             '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => safe.push('\u{fffd}'),
             _ if character.is_control() => safe.push('\u{fffd}'),

@@ -4,12 +4,12 @@
 //! page.
 
 use super::escape::escaped;
-use super::write_line;
 use crate::report::units::{estimate, times};
 use crate::statistics::Estimate;
 
-/// The minimum and maximum extent of the scale, as a factor on either side of 1.
-const SCALE_LIMITS: (f64, f64) = (1.25, 100.0);
+/// Limits on the extent of the scale, as a factor on either side of 1.
+const EXTENT_MIN: f64 = 1.25;
+const EXTENT_MAX: f64 = 100.0;
 
 /// Ratios with their confidence intervals.
 #[derive(Clone, Debug, PartialEq)]
@@ -23,38 +23,31 @@ pub struct Forest {
 pub(super) fn draw(forest: &Forest, out: &mut String) {
     let ends = |it: &Estimate| it.interval().unwrap_or((it.mean, it.mean));
     let all = forest.rows.iter().flat_map(|it| <[f64; 2]>::from(ends(&it.1)));
-    let extent = all.map(|it| it.max(1.0 / it)).fold(SCALE_LIMITS.0, f64::max).min(SCALE_LIMITS.1);
+    let extent = all.map(|it| it.max(1.0 / it)).fold(EXTENT_MIN, f64::max).min(EXTENT_MAX);
     // The scale is logarithmic, so that 0.5 and 2 are equally far from 1.
     let x_position =
         |ratio: f64| format!("{:.1}%", 50.0 + 47.0 * ratio.log(extent).clamp(-1.0, 1.0));
-    write_line(
-        out,
-        format_args!(
-            "<figure class=\"forest\">\n<figcaption>{}</figcaption>\n<div>",
-            escaped(&forest.title)
-        ),
-    );
+    let title = escaped(&forest.title);
+    append_line!(out, "<figure class=\"forest\">\n<figcaption>{title}</figcaption>\n<div>");
     for (name, found) in &forest.rows {
         let (low, high) = ends(found);
-        let class =
-            if found.interval().is_some() && (low > 1.0 || high < 1.0) { "s0" } else { "s5" };
+        let is_significant = found.interval().is_some() && (low > 1.0 || high < 1.0);
+        let class = if is_significant { "s0" } else { "s5" };
         let [low, mean, high] = [low, found.mean, high].map(x_position);
-        write_line(
+        append_line!(
             out,
-            format_args!(
-                "<span>{}</span><svg class=\"{class}\" aria-hidden=\"true\"><line class=\"frame\" x1=\"50%\" x2=\"50%\" y2=\"100%\"/>\
-             <line class=\"line\" x1=\"{low}\" x2=\"{high}\" y1=\"50%\" y2=\"50%\"/>\
-             <circle class=\"marker\" cx=\"{mean}\" cy=\"50%\" r=\"4.5\"/></svg><span>{}</span>",
-                escaped(name),
-                estimate(*found, times)
-            ),
+            "<span>{}</span><svg class=\"{class}\" aria-hidden=\"true\"><line class=\"frame\" \
+             x1=\"50%\" x2=\"50%\" y2=\"100%\"/><line class=\"line\" x1=\"{low}\" x2=\"{high}\" \
+             y1=\"50%\" y2=\"50%\"/><circle class=\"marker\" cx=\"{mean}\" cy=\"50%\" r=\"4.5\"/>\
+             </svg><span>{}</span>",
+            escaped(name),
+            estimate(*found, times)
         );
     }
     let [low, high] = [1.0 / extent, extent].map(times);
-    write_line(
+    append_line!(
         out,
-        format_args!(
-            "<span></span><p aria-hidden=\"true\"><span>{low}</span><span>1</span><span>{high}</span></p>\n</div>\n</figure>"
-        ),
+        "<span></span><p aria-hidden=\"true\"><span>{low}</span><span>1</span><span>{high}</span>\
+         </p>\n</div>\n</figure>"
     );
 }

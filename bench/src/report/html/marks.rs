@@ -141,7 +141,6 @@ mod tests {
         assert_eq!(label_layout.marks[0].left, 600.0 - 21.0 * 7.0);
     }
 
-    /// No label covers another and no line crosses an earlier one.
     #[test]
     fn labels_and_lines_do_not_overlap() {
         let mut rng = fastrand::Rng::with_seed(11);

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | `escape` | escaping of untrusted text |
 //! | `scale` | axes and ticks |
-//! | `thin` | downsampling of long series |
+//! | `downsample` | downsampling of long series |
 //! | `marks` | vertical marker lines with non-overlapping labels |
 //! | `plot`, `forest` | line plots, and ratios with confidence intervals |
 //! | `page.css`, `page.js` | the style sheet and the tooltip script |
@@ -32,8 +32,6 @@ mod plot;
 mod scale;
 mod thin;
 
-use std::fmt::Write as _;
-
 use escape::escaped;
 use serde::Serialize;
 
@@ -46,7 +44,6 @@ pub use scale::{Axis, Scale};
 
 const STYLE: &str = include_str!("page.css");
 const SCRIPT: &str = include_str!("page.js");
-const INFALLIBLE: &str = "writing to a String cannot fail";
 
 /// Minimum number of headings for a table of contents.
 const CONTENTS_MIN: usize = 3;
@@ -151,7 +148,8 @@ fn with_nonce(page: &Page, nonce: &str) -> String {
     let mut out = format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n\
          <meta http-equiv=\"Content-Security-Policy\" content=\"default-src 'none'; \
-         style-src 'nonce-{nonce}'; script-src 'nonce-{nonce}'; base-uri 'none'; form-action 'none'\">\n\
+         style-src 'nonce-{nonce}'; script-src 'nonce-{nonce}'; base-uri 'none'; \
+         form-action 'none'\">\n\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
          <meta name=\"color-scheme\" content=\"light dark\">\n\
          <title>{}</title>\n<style nonce=\"{nonce}\">\n{STYLE}</style>\n</head>\n<body>\n",
@@ -162,42 +160,34 @@ fn with_nonce(page: &Page, nonce: &str) -> String {
     for (index, section) in page.sections.iter().enumerate() {
         match section {
             Section::Heading(text) => {
-                write_line(&mut out, format_args!("<h2 id=\"s{index}\">{}</h2>", escaped(text)));
+                append_line!(out, "<h2 id=\"s{index}\">{}</h2>", escaped(text));
             }
             Section::Text(text) => {
-                write_line(&mut out, format_args!("<p class=\"text\">{}</p>", escaped(text)));
+                append_line!(out, "<p class=\"text\">{}</p>", escaped(text));
             }
-            Section::Table(it) => table(it, &mut out),
-            Section::Details(it) => {
-                write_line(
-                    &mut out,
-                    format_args!("<details><summary>{}</summary>", escaped(&it.caption)),
-                );
-                table(it, &mut out);
+            Section::Table(content) => table(content, &mut out),
+            Section::Details(content) => {
+                append_line!(out, "<details><summary>{}</summary>", escaped(&content.caption));
+                table(content, &mut out);
                 out.push_str("</details>\n");
             }
-            Section::Forest(it) => forest::draw(it, &mut out),
+            Section::Forest(forest) => forest::draw(forest, &mut out),
             // Draw both sizes; the style sheet shows the one that fits.
-            Section::Plot(it) => [plot::WIDE, plot::NARROW]
-                .into_iter()
-                .for_each(|size| plot::draw(it, size, &mut out)),
+            Section::Plot(plot) => {
+                plot::draw(plot, plot::WIDE, &mut out);
+                plot::draw(plot, plot::NARROW, &mut out);
+            }
         }
     }
     method(page, &mut out);
-    write!(out, "</main>\n<script nonce=\"{nonce}\">\n{SCRIPT}</script>\n</body>\n</html>\n")
-        .expect(INFALLIBLE);
+    append!(out, "</main>\n<script nonce=\"{nonce}\">\n{SCRIPT}</script>\n</body>\n</html>\n");
     out
 }
 
-fn write_line(out: &mut String, line: std::fmt::Arguments<'_>) {
-    out.write_fmt(line).expect(INFALLIBLE);
-    out.push('\n');
-}
-
 fn header(page: &Page, out: &mut String) {
-    write_line(out, format_args!("<header>\n<h1>{}</h1>", escaped(&page.title)));
+    append_line!(out, "<header>\n<h1>{}</h1>", escaped(&page.title));
     for sentence in &page.answer {
-        write_line(out, format_args!("<p class=\"answer\">{}</p>", escaped(sentence)));
+        append_line!(out, "<p class=\"answer\">{}</p>", escaped(sentence));
     }
     page.notes.iter().filter(|it| it.kind != NoteKind::Information).for_each(|it| note(it, out));
     contents(page, out);
@@ -212,35 +202,23 @@ fn note(note: &Note, out: &mut String) {
         NoteKind::Machine | NoteKind::Warning => "warning",
     };
     let (word, text) = (note.kind.name(), escaped(&note.text));
-    write_line(
-        out,
-        format_args!("<p class=\"note {class}\" role=\"note\"><strong>{word}</strong> {text}</p>"),
-    );
+    append_line!(out, "<p class=\"note {class}\" role=\"note\"><strong>{word}</strong> {text}</p>");
 }
 
 /// Writes the last section of the page: the command, the setup and the informational notes.
 fn method(page: &Page, out: &mut String) {
-    write_line(
-        out,
-        format_args!("<h2>Methodology</h2>\n<pre><code>{}</code></pre>", escaped(&page.command)),
-    );
+    append_line!(out, "<h2>Methodology</h2>\n<pre><code>{}</code></pre>", escaped(&page.command));
     out.push_str("<table class=\"facts\">\n<tbody>\n");
     for (name, fact) in &page.facts {
-        write_line(
-            out,
-            format_args!(
-                "<tr><th scope=\"row\">{}</th><td>{}</td></tr>",
-                escaped(name),
-                escaped(fact)
-            ),
-        );
+        let (name, fact) = (escaped(name), escaped(fact));
+        append_line!(out, "<tr><th scope=\"row\">{name}</th><td>{fact}</td></tr>");
     }
     out.push_str("</tbody>\n</table>\n");
     page.notes.iter().filter(|it| it.kind == NoteKind::Information).for_each(|it| note(it, out));
 }
 
 fn contents(page: &Page, out: &mut String) {
-    let headings = page.sections.iter().enumerate().filter_map(|(index, it)| match it {
+    let headings = page.sections.iter().enumerate().filter_map(|(index, section)| match section {
         Section::Heading(text) => Some((index, text)),
         _ => None,
     });
@@ -249,28 +227,26 @@ fn contents(page: &Page, out: &mut String) {
     }
     out.push_str("<nav aria-label=\"Contents\">\n<ul>\n");
     for (index, text) in headings {
-        write_line(out, format_args!("<li><a href=\"#s{index}\">{}</a></li>", escaped(text)));
+        append_line!(out, "<li><a href=\"#s{index}\">{}</a></li>", escaped(text));
     }
     out.push_str("</ul>\n</nav>\n");
 }
 
 fn table(table: &Table, out: &mut String) {
     let caption = escaped(&table.caption);
-    write_line(
+    append_line!(
         out,
-        format_args!(
-            "<div class=\"scroll\" tabindex=\"0\" role=\"group\" aria-label=\"{caption}\">\n\
-             <table class=\"figures\">\n<caption>{caption}</caption>\n<thead>\n<tr>"
-        ),
+        "<div class=\"scroll\" tabindex=\"0\" role=\"group\" aria-label=\"{caption}\">\n\
+         <table class=\"figures\">\n<caption>{caption}</caption>\n<thead>\n<tr>"
     );
     for name in &table.header {
-        write!(out, "<th scope=\"col\">{}</th>", escaped(name)).expect(INFALLIBLE);
+        append!(out, "<th scope=\"col\">{}</th>", escaped(name));
     }
     out.push_str("</tr>\n</thead>\n<tbody>\n");
     let column_count = table.header.len();
     if table.rows.is_empty() {
         let span = column_count.max(1);
-        write_line(out, format_args!("<tr><th colspan=\"{span}\" scope=\"row\">no data</th></tr>"));
+        append_line!(out, "<tr><th colspan=\"{span}\" scope=\"row\">no data</th></tr>");
     }
     for row in &table.rows {
         out.push_str("<tr>");
@@ -279,11 +255,11 @@ fn table(table: &Table, out: &mut String) {
         for (column, cell) in cells.enumerate() {
             let cell = escaped(cell);
             if column == 0 {
-                write!(out, "<th scope=\"row\">{cell}</th>").expect(INFALLIBLE);
+                append!(out, "<th scope=\"row\">{cell}</th>");
             } else {
                 // On a narrow screen, each cell shows its column's name.
                 let name = escaped(table.header.get(column).map_or("", String::as_str));
-                write!(out, "<td data-name=\"{name}\">{cell}</td>").expect(INFALLIBLE);
+                append!(out, "<td data-name=\"{name}\">{cell}</td>");
             }
         }
         out.push_str("</tr>\n");

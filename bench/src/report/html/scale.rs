@@ -3,6 +3,14 @@
 //! A range stores its ends in projected form: the value itself, its logarithm, or the number of
 //! nines of a quantile.
 
+use crate::report::units::trim_zeros;
+
+/// Relative tolerance for rounding errors in the ends of a range.
+const EPSILON: f64 = 1e-9;
+
+/// The approximate number of steps to which a range is rounded.
+const ROUNDING_STEPS: usize = 6;
+
 /// An axis of a plot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Axis {
@@ -71,15 +79,13 @@ impl Range {
     /// Returns the smallest range that contains all plottable values, or `None` if no value is
     /// plottable.
     pub(super) fn around(scale: Scale, values: impl Iterator<Item = f64>) -> Option<Self> {
-        let places = values.filter_map(|it| scale.project(it));
-        let ends = places.fold(None, |ends: Option<(f64, f64)>, it| {
-            Some(ends.map_or((it, it), |(low, high)| (low.min(it), high.max(it))))
-        });
-        let (low, high) = ends?;
+        let points = values.filter_map(|it| scale.project(it)).map(|it| (it, it));
+        let (low, high) = points.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))?;
+        // Widen a range that consists of a single value.
         Some(match scale {
             Scale::Percentile => Self { scale, low: 0.0, high: high.max(1.0) },
-            Scale::Log if high - low < 1e-9 => Self { scale, low: low - 0.2, high: high + 0.2 },
-            Scale::Linear | Scale::Integer if high - low <= 1e-9 * high.abs().max(low.abs()) => {
+            Scale::Log if high - low < EPSILON => Self { scale, low: low - 0.2, high: high + 0.2 },
+            Scale::Linear | Scale::Integer if high - low <= EPSILON * high.abs().max(low.abs()) => {
                 let half = if low.abs() < 1e-290 { 1.0 } else { low.abs() * 0.1 };
                 let floor = if low >= 0.0 { 0.0 } else { f64::MIN };
                 Self { scale, low: (low - half).max(floor), high: high + half }
@@ -94,21 +100,23 @@ impl Range {
         match scale {
             Scale::Percentile => self,
             Scale::Linear | Scale::Integer => {
-                let step = step(low, high, 6);
-                let (first, last) = ((low / step + 1e-9).floor(), (high / step - 1e-9).ceil());
+                let step = step(low, high, ROUNDING_STEPS);
+                let (first, last) =
+                    ((low / step + EPSILON).floor(), (high / step - EPSILON).ceil());
                 Self { scale, low: first * step, high: last * step }
             }
             Scale::Log if self.is_narrow() => {
                 let (first, last) = (10_f64.powf(low), 10_f64.powf(high));
-                let step = step(first, last, 6);
-                let below = ((first / step + 1e-9).floor() * step).log10();
-                let above = ((last / step - 1e-9).ceil() * step).log10();
+                let step = step(first, last, ROUNDING_STEPS);
+                let below = ((first / step + EPSILON).floor() * step).log10();
+                let above = ((last / step - EPSILON).ceil() * step).log10();
                 Self { scale, low: if below.is_finite() { below } else { low }, high: above }
             }
             Scale::Log => {
                 let part = |it: f64| 10_f64.powf(it - it.floor());
-                let below = [5.0, 2.0].into_iter().find(|it| *it <= part(low) * (1.0 + 1e-9));
-                let above = [1.0, 2.0, 5.0].into_iter().find(|it| *it >= part(high) * (1.0 - 1e-9));
+                let below = [5.0, 2.0].into_iter().find(|it| *it <= part(low) * (1.0 + EPSILON));
+                let above =
+                    [1.0, 2.0, 5.0].into_iter().find(|it| *it >= part(high) * (1.0 - EPSILON));
                 Self {
                     scale,
                     low: low.floor() + below.unwrap_or(1.0).log10(),
@@ -195,7 +203,7 @@ impl Range {
 fn step(low: f64, high: f64, count: usize) -> f64 {
     let least = ((high - low) / count.max(1) as f64).max(1e-300);
     let decade = 10_f64.powf(least.log10().floor());
-    let part = [1.0, 2.0, 5.0].into_iter().find(|it| *it >= least / decade * (1.0 - 1e-9));
+    let part = [1.0, 2.0, 5.0].into_iter().find(|it| *it >= least / decade * (1.0 - EPSILON));
     part.unwrap_or(10.0) * decade
 }
 
@@ -208,13 +216,13 @@ pub(super) fn number(value: f64, step: f64, largest: f64) -> String {
     if !(1e-4..1e15).contains(&largest) || size < 1e-4 {
         let text = format!("{value:.3e}");
         let (mantissa, exponent) = text.split_once('e').unwrap_or((&text, "0"));
-        return format!("{}e{exponent}", trimmed(mantissa));
+        return format!("{}e{exponent}", trim_zeros(mantissa));
     }
     let (unit, suffix) = match size {
-        _ if size >= 1e12 => (1e12, " T"),
-        _ if size >= 1e9 => (1e9, " G"),
-        _ if size >= 1e6 => (1e6, " M"),
-        _ if size >= 1e3 && largest >= 1e4 => (1e3, " k"),
+        1e12.. => (1e12, " T"),
+        1e9.. => (1e9, " G"),
+        1e6.. => (1e6, " M"),
+        1e3.. if largest >= 1e4 => (1e3, " k"),
         _ => (1.0, ""),
     };
     let is_whole = |decimals: &i32| {
@@ -223,12 +231,7 @@ pub(super) fn number(value: f64, step: f64, largest: f64) -> String {
     };
     let decimals = (0..9).find(is_whole).unwrap_or(9);
     let text = format!("{:.*}", usize::try_from(decimals).unwrap_or(0), value / unit);
-    format!("{}{suffix}", trimmed(&text))
-}
-
-/// Strips trailing zeros from the fractional part.
-fn trimmed(number: &str) -> &str {
-    if number.contains('.') { number.trim_end_matches('0').trim_end_matches('.') } else { number }
+    format!("{}{suffix}", trim_zeros(&text))
 }
 
 #[cfg(test)]

@@ -61,7 +61,6 @@ fn hostile_text_is_escaped() {
     assert!(html.contains("&lt;img src=x onerror=&#39;a()&#39;&gt;"));
 }
 
-/// The policy allows only this page's style and script.
 #[test]
 fn content_policy_admits_only_this_page() {
     let html = render(&page(Vec::new()));

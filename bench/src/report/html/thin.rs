@@ -23,13 +23,12 @@ pub(super) fn thinned(points: &[(f64, f64)], x: Scale, y: Scale) -> Vec<Place> {
         return points.iter().map(place).collect();
     }
     let run_len = points.len().div_ceil(POINTS_MAX / KEPT_PER_RUN);
-    points
-        .chunks(run_len)
-        .flat_map(|run| {
-            let places: Vec<Place> = run.iter().map(place).collect();
-            kept(&places).into_iter().map(move |index| places[index]).collect::<Vec<_>>()
-        })
-        .collect()
+    let mut thin = Vec::new();
+    for run in points.chunks(run_len) {
+        let run: Vec<Place> = run.iter().map(place).collect();
+        thin.extend(kept(&run).into_iter().map(|index| run[index]));
+    }
+    thin
 }
 
 /// Returns the indexes of the points to keep from a run, in ascending order.

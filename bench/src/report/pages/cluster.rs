@@ -9,21 +9,20 @@ use crate::report::{ClusterReport, Code, tables, words};
 use crate::rounds::Row;
 
 pub(in crate::report) fn page(report: &ClusterReport) -> Page {
-    let ClusterReport { figures, .. } = report;
+    let figures = &report.figures;
     let name = format!("A cluster of {}", words::counted(report.nodes.into(), "node"));
-    let (target, preparation) = (report.target.clone(), report.preparation.clone());
     let row = Row {
         name: name.clone(),
-        target,
-        preparation,
+        target: report.target.clone(),
+        preparation: report.preparation.clone(),
         runs: vec![figures.clone()],
         ..Row::default()
     };
     let mut page = Page::of(name, &report.setting, &[], figures.partial.as_ref(), &[&row]);
     page.answer = run::answer(&row, figures);
     page.notes.push(Code::OneMachine.note(
-        "All nodes and the load generator shared the CPUs and the disk of this machine. A cluster on \
-         separate machines gives different results.",
+        "All nodes and the load generator shared the CPUs and the disk of this machine. A cluster \
+         on separate machines gives different results.",
     ));
     let level = report.consistency.as_deref().unwrap_or("as configured");
     let options = [
@@ -35,7 +34,10 @@ pub(in crate::report) fn page(report: &ClusterReport) -> Page {
     if !report.effects.is_empty() {
         page.table(effects(&report.effects));
         let width = figures.timeline.first().map_or(0.0, |it| it.seconds);
-        page.text(format!("Recovery means 90 % of the throughput before the fault, measured in intervals of {width} s."));
+        page.text(format!(
+            "Recovery means 90 % of the throughput before the fault, measured in \
+            intervals of {width} s."
+        ));
     }
     page.table(tables::latencies(figures));
     page.plots("Over time", over_time_plots(report));
@@ -45,16 +47,16 @@ pub(in crate::report) fn page(report: &ClusterReport) -> Page {
 
 fn effects(effects: &[Effect]) -> Table {
     let seconds = |it: f64| format!("{it:.1} s");
-    let row = |it: &Effect| {
+    let row = |effect: &Effect| {
         vec![
-            it.what.clone(),
-            seconds(it.at_seconds),
-            or_absent(it.rate_before, digits),
-            or_absent(it.rate_lowest, digits),
-            seconds(it.seconds_without_answers),
-            or_absent(it.seconds_until_back, seconds),
-            count(it.errors),
-            or_absent(it.latency_max_us, time),
+            effect.what.clone(),
+            seconds(effect.at_seconds),
+            or_absent(effect.rate_before, digits),
+            or_absent(effect.rate_lowest, digits),
+            seconds(effect.seconds_without_answers),
+            or_absent(effect.seconds_until_back, seconds),
+            count(effect.errors),
+            or_absent(effect.latency_max_us, time),
         ]
     };
     let header = [

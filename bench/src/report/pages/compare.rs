@@ -26,10 +26,8 @@ pub(in crate::report) fn page(report: &CompareReport) -> Page {
             .push(format!("ERRORS in {}: {}; in {}: {}.", a.name, errors[0], b.name, errors[1]));
     }
     let curves = rows.map(|it| solid(&it.name, sum(&it.runs).curve()));
-    page.plots(
-        "Latency by percentile",
-        [percentiles("Latency by percentile, all runs of each target combined", curves.into())],
-    );
+    let title = "Latency by percentile, all runs of each target combined";
+    page.plots("Latency by percentile", [percentiles(title, curves.into())]);
     if a.rounds.len() > 1 {
         let rate = by_pair("Throughput of each pair", rows, Metric::Rate);
         let p99 = Plot { y: latency_axis("p99"), ..by_pair("p99 of each pair", rows, Metric::P99) };
@@ -50,12 +48,13 @@ pub(in crate::report) fn of_files(report: &BaselineReport) -> Page {
         Page { title: names.join(" vs. "), command: report.command.clone(), ..Page::default() };
     add_ratios(&mut page, names, report.means, &report.ratios);
     if !report.changes.is_empty() {
-        page.notes.push(
-            Code::ConditionsDiffer
-                .note(format!("The reports differ in: {}.", report.changes.join(", "))),
-        );
+        let text = format!("The reports differ in: {}.", report.changes.join(", "));
+        page.notes.push(Code::ConditionsDiffer.note(text));
     }
-    page.text("The runs were not interleaved, so the ratios include any other change on the machine between the two reports.");
+    page.text(
+        "The runs were not interleaved, so the ratios include any other change on the \
+        machine between the two reports.",
+    );
     page
 }
 
@@ -68,27 +67,21 @@ fn add_ratios(
 ) {
     let others = Metric::ALL[1..].iter().filter_map(|metric| {
         let ratio = ratios.get(*metric)?;
-        let is_shown = matches!(ratio.verdict, Verdict::Higher | Verdict::Lower);
-        let words = if is_shown {
-            format!("{} times as long", times(ratio.estimate.mean))
+        let name = if *metric == Metric::Cpu { "CPU time per request" } else { metric.name() };
+        Some(if matches!(ratio.verdict, Verdict::Higher | Verdict::Lower) {
+            format!("{name}: {} times as long.", times(ratio.estimate.mean))
         } else {
-            "no significant difference".to_owned()
-        };
-        Some(format!(
-            "{}: {words}.",
-            if *metric == Metric::Cpu { "CPU time per request" } else { metric.name() }
-        ))
+            format!("{name}: no significant difference.")
+        })
     });
     page.answer =
         vec![rate_sentence(a, "achieves", b, ratios.rate), others.collect::<Vec<_>>().join(" ")];
     page.answer.retain(|it| !it.is_empty());
-    page.forest(
-        format!("{a} divided by {b}"),
-        Metric::ALL.map(|it| (it.name().to_owned(), ratios.get(it))),
-    );
+    let named_ratios = Metric::ALL.map(|it| (it.name().to_owned(), ratios.get(it)));
+    page.forest(format!("{a} divided by {b}"), named_ratios);
     let row = |metric: Metric| {
         let sides =
-            means.map(|it| or_absent(it.get(metric), |it| tables::format_of(metric)(it.mean)));
+            means.map(|side| or_absent(side.get(metric), |it| tables::format_of(metric)(it.mean)));
         let ratio = ratios.get(metric);
         let reach =
             ratio.and_then(|it| interval(it.estimate, times)).unwrap_or_else(|| ABSENT.to_owned());
@@ -97,11 +90,8 @@ fn add_ratios(
         [metric.name().to_owned()].into_iter().chain(sides).chain(last).collect()
     };
     let caption = "Geometric means, with joint 95 % confidence intervals";
-    page.table(tables::table(
-        caption,
-        &["", a, b, "ratio", "interval", Table::VERDICT_COLUMN],
-        Metric::ALL.map(row),
-    ));
+    let header = ["", a, b, "ratio", "interval", Table::VERDICT_COLUMN];
+    page.table(tables::table(caption, &header, Metric::ALL.map(row)));
 }
 
 /// Formats a sentence that compares the throughput of `a` with that of `b`.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::lines::{axis, dashed, latency_axis, readable, solid};
-use crate::report::html::{Mark, Note, Page, Plot, Scale, Table};
+use super::lines::{axis, dashed, drawable, latency_axis, readable, solid};
+use crate::report::html::{Mark, Note, Page, Plot, Scale, Section, Table};
 use crate::report::units::{ABSENT, bracket, digits, interval, or_absent, time};
 use crate::report::{Code, RunMetrics, tables};
 use crate::rounds::Row;
@@ -21,18 +21,15 @@ pub(super) fn sentence(row: &Row, bound: Bound) -> String {
     let name = &row.name;
     let Some(knee) = row.means.rate else {
         let lowest = row.searches.last().and_then(|it| it.failing.as_ref());
-        return match lowest {
-            Some(point) => format!(
-                "{name} sustains no rate within a {bound}: even at {} requests per second {}.",
-                digits(point.offered),
-                if point.failed > 0 {
-                    "some requests fail".to_owned()
-                } else {
-                    format!("the latency is {}", or_absent(point.latency_us, time))
-                }
-            ),
-            None => format!("{name} was not measured."),
+        let Some(point) = lowest else { return format!("{name} was not measured.") };
+        let symptom = match point.failed {
+            0 => format!("the latency is {}", or_absent(point.latency_us, time)),
+            _ => "some requests fail".to_owned(),
         };
+        return format!(
+            "{name} sustains no rate within a {bound}: even at {} requests per second {symptom}.",
+            digits(point.offered)
+        );
     };
     let least = if row.is_lower_bound() { "at least " } else { "" };
     let rounds = match row.rounds.len() - knee.count {
@@ -46,12 +43,25 @@ pub(super) fn sentence(row: &Row, bound: Bound) -> String {
     )
 }
 
-/// Adds the plot of latency against offered load and the table of saturation points.
+/// Adds the plot of latency against offered load and the tables. `remark` returns the verdict for
+/// the row at an index.
 pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(usize) -> String) {
     let curves: Vec<_> = rows.iter().map(|it| curve(&it.runs)).collect();
     page.notes
         .extend(rows.iter().zip(&curves).filter_map(|(row, curve)| flatness(row, curve, bound)));
     page.notes.sort_by_key(|it| it.kind);
+    page.sections.extend(drawable(curve_plot(rows, &curves, bound)).map(Section::Plot));
+    let header = ["", "req/s", "95 % interval", "p50", "CPU", Table::VERDICT_COLUMN];
+    let cells = rows.iter().enumerate().map(|(index, row)| knee_cells(row, &remark(index)));
+    page.table(tables::table(&format!("Saturation points within a {bound}"), &header, cells));
+    if rows.len() <= TABLED_COUNT_MAX {
+        for (row, curve) in rows.iter().zip(&curves).filter(|(_, curve)| !curve.is_empty()) {
+            page.table(curve_table(&row.name, curve, bound));
+        }
+    }
+}
+
+fn curve_plot(rows: &[Row], curves: &[Vec<CurvePoint>], bound: Bound) -> Plot {
     let percentile = format!("p{}", bound.percentile);
     let highest = curves.iter().flatten().map(|it| it.offered).fold(0.0, f64::max);
     let line = |(row, curve): (&Row, &Vec<CurvePoint>)| {
@@ -59,78 +69,58 @@ pub(super) fn add(page: &mut Page, rows: &[Row], bound: Bound, remark: impl Fn(u
     };
     let limit = dashed("bound", vec![(0.0, bound.latency_us), (highest, bound.latency_us)]);
     let mark = |row: &Row| {
-        row.means
-            .rate
-            .map(|it| Mark { at: it.mean, label: format!("{}: {}", row.name, digits(it.mean)) })
+        let at = row.means.rate?.mean;
+        Some(Mark { at, label: format!("{}: {}", row.name, digits(at)) })
     };
-    let plot = Plot {
+    readable(Plot {
         title: format!("{percentile} by offered load"),
         x: axis("offered load", "req/s", Scale::Linear),
         y: latency_axis(&percentile),
-        series: rows.iter().zip(&curves).map(line).chain([limit]).collect(),
+        series: rows.iter().zip(curves).map(line).chain([limit]).collect(),
         marks: rows.iter().filter_map(mark).collect(),
-    };
-    page.sections
-        .extend(super::lines::drawable(readable(plot)).map(crate::report::html::Section::Plot));
-    let cells = |(index, row): (usize, &Row)| {
-        let mean =
-            |it: Option<Estimate>, format: fn(f64) -> String| or_absent(it, |it| format(it.mean));
-        let reach =
-            row.means.rate.and_then(|it| interval(it, digits)).unwrap_or_else(|| ABSENT.to_owned());
-        let (p50, cpu) =
-            (mean(row.means.p50_us, time), mean(row.means.server_cpu_us_per_request, time));
-        let words =
-            [remark(index), limit_of(row).to_owned()].into_iter().filter(|it| !it.is_empty());
-        vec![
-            row.name.clone(),
-            mean(row.means.rate, digits),
-            reach,
-            p50,
-            cpu,
-            words.collect::<Vec<_>>().join("; "),
-        ]
-    };
-    let header = ["", "req/s", "95 % interval", "p50", "CPU", Table::VERDICT_COLUMN];
-    page.table(tables::table(
-        &format!("Saturation points within a {bound}"),
-        &header,
-        rows.iter().enumerate().map(cells),
-    ));
-    for (row, curve) in
-        rows.iter().zip(&curves).filter(|it| rows.len() <= TABLED_COUNT_MAX && !it.1.is_empty())
-    {
-        let cells = |it: &CurvePoint| {
-            let words = if it.latency_us <= bound.latency_us { "bound met" } else { "over bound" };
-            vec![
-                digits(it.offered),
-                digits(it.achieved),
-                time(it.latency_us),
-                it.run_count.to_string(),
-                words.to_owned(),
-            ]
-        };
-        let header = ["offered", "achieved", &percentile, "runs", Table::VERDICT_COLUMN];
-        page.table(tables::table(
-            &format!("{}, medians", row.name),
-            &header,
-            curve.iter().map(cells),
-        ));
-    }
+    })
+}
+
+fn knee_cells(row: &Row, remark: &str) -> Vec<String> {
+    let mean_time = |estimate: Option<Estimate>| or_absent(estimate, |it| time(it.mean));
+    let remarks = [remark, limit_of(row)].into_iter().filter(|it| !it.is_empty());
+    vec![
+        row.name.clone(),
+        or_absent(row.means.rate, |it| digits(it.mean)),
+        row.means.rate.and_then(|it| interval(it, digits)).unwrap_or_else(|| ABSENT.to_owned()),
+        mean_time(row.means.p50_us),
+        mean_time(row.means.server_cpu_us_per_request),
+        remarks.collect::<Vec<_>>().join("; "),
+    ]
+}
+
+fn curve_table(name: &str, curve: &[CurvePoint], bound: Bound) -> Table {
+    let cells = curve.iter().map(|&CurvePoint { offered, achieved, latency_us, run_count }| {
+        let verdict = if latency_us <= bound.latency_us { "bound met" } else { "over bound" };
+        let runs = run_count.to_string();
+        vec![digits(offered), digits(achieved), time(latency_us), runs, verdict.to_owned()]
+    });
+    let percentile = format!("p{}", bound.percentile);
+    let header = ["offered", "achieved", &percentile, "runs", Table::VERDICT_COLUMN];
+    tables::table(&format!("{name}, medians"), &header, cells)
 }
 
 /// Warns if the latency is close to the bound at rates far from the saturation point, as happens
 /// when disk stalls dominate it.
 fn flatness(row: &Row, curve: &[CurvePoint], bound: Bound) -> Option<Note> {
     let knee = row.means.rate?.mean;
-    let indicates_flatness = |it: &&CurvePoint| match it.offered / knee {
-        ..0.6 => it.latency_us > bound.latency_us,
-        1.4.. => it.latency_us < bound.latency_us * 1.25,
+    let point = curve.iter().rfind(|point| match point.offered / knee {
+        ..0.6 => point.latency_us > bound.latency_us,
+        1.4.. => point.latency_us < bound.latency_us * 1.25,
         _ => false,
-    };
-    let point = curve.iter().rfind(indicates_flatness)?;
+    })?;
     Some(Code::FlatCurve.note(format!(
-        "For {} the p{} is {} at {} requests per second, far from its saturation point: a slightly different bound may give a very different result.",
-        row.name, bound.percentile, time(point.latency_us), digits(point.offered)
+        "For {} the p{} is {} at {} requests per second, far from its saturation point: a slightly \
+         different bound may give a very different result.",
+        row.name,
+        bound.percentile,
+        time(point.latency_us),
+        digits(point.offered)
     )))
 }
 
@@ -164,10 +154,9 @@ fn curve(runs: &[RunMetrics]) -> Vec<CurvePoint> {
         let median = |metric: fn(&RunMetrics) -> Option<f64>| {
             Some(Spread::of(runs.iter().filter_map(|it| metric(it)))?.median)
         };
-        let (offered, achieved) = (median(|it| it.offered_rate)?, median(|it| it.rate)?);
         Some(CurvePoint {
-            offered,
-            achieved,
+            offered: median(|it| it.offered_rate)?,
+            achieved: median(|it| it.rate)?,
             latency_us: median(|it| it.bounded_us)?,
             run_count: runs.len(),
         })

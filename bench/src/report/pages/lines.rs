@@ -18,9 +18,9 @@ pub(super) fn latency_axis(label: &str) -> Axis {
 /// Converts the plot to milliseconds if the midpoint of its logarithmic axis is at least 1 ms.
 pub(super) fn readable(mut plot: Plot) -> Plot {
     let values = plot.series.iter().flat_map(|it| &it.points).map(|it| it.1);
-    let placed = values.filter(|it| it.is_finite() && *it > 0.0);
-    let ends = placed.fold((f64::INFINITY, 0.0_f64), |(low, high), it| (low.min(it), high.max(it)));
-    if ends.1 > 0.0 && (ends.0 * ends.1).sqrt() >= 1000.0 {
+    let values = values.filter(|it| it.is_finite() && *it > 0.0);
+    let (low, high) = (values.clone().fold(f64::INFINITY, f64::min), values.fold(0.0, f64::max));
+    if high > 0.0 && (low * high).sqrt() >= 1000.0 {
         "ms".clone_into(&mut plot.y.unit);
         plot.series.iter_mut().flat_map(|it| &mut it.points).for_each(|it| it.1 /= 1000.0);
     }
@@ -42,14 +42,12 @@ pub(super) fn drawable(mut plot: Plot) -> Option<Plot> {
         Scale::Log => value.is_finite() && value > 0.0,
         Scale::Percentile => (0.0..1.0).contains(&value),
     };
-    let Plot { x, y, .. } = &plot;
-    let (x, y) = (x.scale, y.scale);
+    let (x, y) = (plot.x.scale, plot.y.scale);
     plot.series
         .retain(|it| it.points.iter().any(|point| has_place(x, point.0) && has_place(y, point.1)));
     (!plot.series.is_empty()).then_some(plot)
 }
 
-/// Builds a plot of latency by percentile.
 pub(super) fn percentiles(title: &str, series: Vec<Series>) -> Plot {
     readable(Plot {
         title: title.to_owned(),

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`run`], [`compare`], [`sweep`], [`tune`], [`cluster`] | the page of each command |
 //! | `knees` | the section on saturation points |
-//! | `lines` | plots shared by several pages |
+//! | `plots` | plots shared by several pages |
 
 pub(super) mod cluster;
 pub(super) mod compare;
@@ -18,27 +18,24 @@ pub(super) mod tune;
 mod tests;
 
 use super::html::{Forest, Page, Plot, Section, Table};
-use super::{KnobReport, Setting, notes, tables, words};
+use super::{Setting, notes, tables, words};
 use crate::rounds::Row;
 use crate::statistics::Ratio;
+use crate::sweep::Knob;
 
 impl Page {
     /// Creates a page with the notes and setup facts of `rows`.
     fn of(
         title: String,
         setting: &Setting,
-        knobs: &[KnobReport],
+        knobs: &[Knob],
         partial: Option<&String>,
         rows: &[&Row],
     ) -> Self {
         let mut facts = Vec::new();
-        // The points of a sweep differ only in their knobs, so describe just the first.
-        let measured = rows.iter().filter(|it| !it.runs.is_empty()).take(if knobs.is_empty() {
-            usize::MAX
-        } else {
-            1
-        });
-        for row in measured {
+        // The points of a sweep differ only in their parameters, so describe just the first.
+        let described_max = if knobs.is_empty() { rows.len() } else { 1 };
+        for row in rows.iter().filter(|it| !it.runs.is_empty()).take(described_max) {
             let name = if knobs.is_empty() {
                 &row.name
             } else {
@@ -51,13 +48,8 @@ impl Page {
             rows.iter().flat_map(|it| &it.runs).find_map(|it| it.errors.first_error_reply.as_ref());
         facts.extend(first_error.map(|it| words::fact("first error", it)));
         facts.extend(words::setting(setting, knobs));
-        Self {
-            title,
-            command: setting.command.clone(),
-            facts,
-            notes: notes::of(setting, partial, rows),
-            ..Self::default()
-        }
+        let notes = notes::of(setting, partial, rows);
+        Self { title, command: setting.command.clone(), facts, notes, ..Self::default() }
     }
 
     fn text(&mut self, text: impl Into<String>) {

@@ -21,10 +21,8 @@ pub(in crate::report) fn page(report: &RunReport) -> Page {
     page.table(latencies);
     page.plots("Latency by percentile", curves(figures));
     let rate = solid("throughput", over_time(&figures.timeline, |it| Some(it.rate)));
-    page.plots(
-        "Over time",
-        [rate_over_time(vec![rate], &[]), latency_over_time(&figures.timeline, &[])],
-    );
+    let plots = [rate_over_time(vec![rate], &[]), latency_over_time(&figures.timeline, &[])];
+    page.plots("Over time", plots);
     if row.runs.len() > 1 { page.with_runs(&[row]) } else { page }
 }
 

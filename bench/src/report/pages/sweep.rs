@@ -1,4 +1,4 @@
-//! The page for `sweep` and `capacity`: one target over many knob values, or the capacity of
+//! The page for `sweep` and `capacity`: one target over many parameter values, or the capacity of
 //! several targets.
 
 use super::compare::rate_sentence;
@@ -29,15 +29,10 @@ pub(in crate::report) fn page(report: &SweepReport) -> Page {
     match report.knee_bound() {
         Some(bound) if report.knobs.is_empty() => {
             page.answer = rows.iter().map(|it| knees::sentence(it, bound)).collect();
-            let ratio = |other: usize| {
-                rate_sentence(
-                    &rows[0].name,
-                    "sustains",
-                    &rows[other].name,
-                    rate_ratio(&report.rows, 0, other),
-                )
-            };
-            page.answer.extend((1..rows.len()).map(ratio));
+            for (index, other) in rows.iter().enumerate().skip(1) {
+                let ratio = rate_ratio(&report.rows, 0, index);
+                page.answer.push(rate_sentence(&rows[0].name, "sustains", &other.name, ratio));
+            }
             knees::add(&mut page, &report.rows, bound, |_| String::new());
             add_forest(&mut page, report, 0);
         }
@@ -63,7 +58,7 @@ pub(in crate::report) fn page(report: &SweepReport) -> Page {
     page.with_runs(&rows)
 }
 
-pub(super) fn add_forest(page: &mut Page, report: &SweepReport, base: usize) {
+fn add_forest(page: &mut Page, report: &SweepReport, base: usize) {
     let others = report.rows.iter().enumerate().filter(|it| it.0 != base);
     let ratios =
         others.map(|(index, row)| (row.name.clone(), rate_ratio(&report.rows, index, base)));
@@ -89,71 +84,55 @@ fn answer(report: &SweepReport) -> Vec<String> {
     } else {
         "The first"
     };
-    let why = if rate.count < 2 {
+    let reason = if rate.count < 2 {
         "one round cannot distinguish"
     } else {
         "no significant difference in throughput among"
     };
     vec![
-        format!("No single best point: {why} {}.", names.join(", ")),
+        format!("No single best point: {reason} {}.", names.join(", ")),
         format!("{first} is {}: {metric}.", row.name),
     ]
 }
 
 fn remark(report: &SweepReport, index: usize) -> &'static str {
     let row = &report.rows[index];
-    match () {
-        () if row.refusal.is_some() => "refused",
-        () if report.best == [index] => "best",
-        () if report.best.contains(&index) => "among the best",
-        () if row.is_eligible(report.bound) => "slower",
-        () if row.is_eligible(None) || !row.searches.is_empty() => "over bound",
-        () if row.rounds.is_empty() => "not measured",
-        () => "errors",
+    if row.refusal.is_some() {
+        "refused"
+    } else if report.best.contains(&index) {
+        if report.best.len() == 1 { "best" } else { "among the best" }
+    } else if row.is_eligible(report.bound) {
+        "slower"
+    } else if row.is_eligible(None) || !row.searches.is_empty() {
+        "over bound"
+    } else if row.rounds.is_empty() {
+        "not measured"
+    } else {
+        "errors"
     }
 }
 
 fn points(report: &SweepReport) -> Table {
-    let cells = |(index, row): (usize, &Row)| {
-        let [rate, p50, p99, p99_9, cpu] = Metric::ALL
-            .map(|it| or_absent(row.means.get(it), |found| tables::format_of(it)(found.mean)));
-        let reach =
+    let cells = report.rows.iter().enumerate().map(|(index, row)| {
+        let cell =
+            |metric| or_absent(row.means.get(metric), |it| tables::format_of(metric)(it.mean));
+        let [rate, p50, p99, p99_9, cpu] = Metric::ALL.map(cell);
+        let bounds =
             row.means.rate.and_then(|it| interval(it, digits)).unwrap_or_else(|| ABSENT.to_owned());
-        vec![
-            row.name.clone(),
-            rate,
-            reach,
-            p50,
-            p99,
-            p99_9,
-            cpu,
-            words::errors(&row.runs),
-            remark(report, index).to_owned(),
-        ]
-    };
-    let header = [
-        "",
-        "req/s",
-        "95 % interval",
-        "p50",
-        "p99",
-        "p99.9",
-        "CPU",
-        "errors",
-        Table::VERDICT_COLUMN,
-    ];
-    tables::table(
-        "Geometric means over the rounds",
-        &header,
-        report.rows.iter().enumerate().map(cells),
-    )
+        let errors = words::errors(&row.runs);
+        let outcome = remark(report, index).to_owned();
+        vec![row.name.clone(), rate, bounds, p50, p99, p99_9, cpu, errors, outcome]
+    });
+    let last = Table::VERDICT_COLUMN;
+    let header = ["", "req/s", "95 % interval", "p50", "p99", "p99.9", "CPU", "errors", last];
+    tables::table("Geometric means over the rounds", &header, cells)
 }
 
 fn mean(row: &Row, metric: Metric) -> f64 {
     row.means.get(metric).map_or(f64::NAN, |it| it.mean)
 }
 
-/// The points along a numeric knob, with one line per value of the other knob.
+/// The points along a numeric parameter, with one line per value of the other parameter.
 struct Lines<'a> {
     knob: &'a str,
     scale: Scale,
@@ -162,15 +141,15 @@ struct Lines<'a> {
 }
 
 impl<'a> Lines<'a> {
-    /// Returns `None` if no knob has more than one numeric value.
+    /// Returns `None` if no parameter has more than one numeric value.
     fn of(report: &'a SweepReport) -> Option<Self> {
-        let number = |text: &str| text.parse::<f64>().ok().filter(|it| it.is_finite());
-        let knob = report.knobs.iter().find(|it| {
-            it.values.len() > 1 && it.values.iter().all(|value| number(value).is_some())
+        let parse = |text: &str| text.parse::<f64>().ok().filter(|it| it.is_finite());
+        let knob = report.knobs.iter().find(|knob| {
+            knob.values.len() > 1 && knob.values.iter().all(|value| parse(value).is_some())
         })?;
         let mut lines: Vec<(String, Vec<(f64, &Row)>)> = Vec::new();
         for point in &report.rows {
-            let Some(at) = point.knobs.get(&knob.name).and_then(|it| number(it)) else { continue };
+            let Some(at) = point.knobs.get(&knob.name).and_then(|it| parse(it)) else { continue };
             let mut others: Values = point.knobs.clone();
             others.remove(&knob.name);
             let name = words::knobs(&others);
@@ -186,7 +165,7 @@ impl<'a> Lines<'a> {
 
     fn series(&self, name: &str, metric: Metric) -> Vec<Series> {
         let line = |(other, points): &(String, Vec<(f64, &Row)>)| {
-            let values = points.iter().map(|(at, it)| (*at, mean(it, metric)));
+            let values = points.iter().map(|(at, row)| (*at, mean(row, metric)));
             solid(if self.lines.len() == 1 { name } else { other }, values.collect())
         };
         self.lines.iter().map(line).collect()
@@ -238,8 +217,8 @@ fn throughput(report: &SweepReport, lines: Option<&Lines<'_>>) -> Plot {
             .lines
             .iter()
             .map(|(other, points)| {
-                let name = format!("{}, increasing {}", other, lines.knob);
-                let points = points.iter().map(|(_, it)| place(it));
+                let name = format!("{other}, increasing {}", lines.knob);
+                let points = points.iter().map(|(_, row)| place(row));
                 solid(name.trim_start_matches(", "), points.collect())
             })
             .collect(),

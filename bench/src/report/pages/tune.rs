@@ -17,26 +17,23 @@ pub(in crate::report) fn page(report: &TuneReport) -> Page {
     let finals = &report.finals;
     let bound = finals.bound.expect("a saturation point search has a bound");
     let rows: Vec<&Row> = finals.rows.iter().collect();
-    let mut page = Page::of(
-        "Options for this workload".to_owned(),
-        &finals.setting,
-        &[],
-        finals.partial.as_ref(),
-        &rows,
-    );
+    let title = "Options for this workload".to_owned();
+    let mut page = Page::of(title, &finals.setting, &[], finals.partial.as_ref(), &rows);
     page.answer = answer(report);
     let winner = finals.best.first().copied();
     let highest = winner.and_then(|it| rows[it].means.rate).map_or(0.0, |it| it.mean);
     if let Some(limit) = report.generator_rate.filter(|it| highest > it * GENERATOR_SHARE_MAX) {
         let text = format!(
-            "The load generator peaks at {} requests per second, which may hide the gains from some options.",
+            "The load generator peaks at {} requests per second, which may hide the gains from \
+             some options.",
             digits(limit)
         );
         page.notes.push(Code::GeneratorLimit.note(text));
     }
     if report.look.is_in_memory {
         page.notes.push(Code::NoDisk.note(
-            "The directory is on an in-memory file system, where a sync is free: set --dir to the real disk.",
+            "The directory is on an in-memory file system, where a sync is free: set --dir to the \
+             real disk.",
         ));
     }
     page.notes.sort_by_key(|it| it.kind);
@@ -49,33 +46,28 @@ pub(in crate::report) fn page(report: &TuneReport) -> Page {
         let mean = |ratio: Option<Ratio>| or_absent(ratio, |it| times(it.estimate.mean));
         let ratios = &trial.ratios;
         let rate = or_absent(ratios.rate, |it| estimate(it.estimate, times));
-        vec![
-            trial.row.name.clone(),
-            rate,
-            mean(ratios.p99_us),
-            mean(ratios.server_cpu_us_per_request),
-            remark(report, trial),
-        ]
+        let (p99, cpu) = (mean(ratios.p99_us), mean(ratios.server_cpu_us_per_request));
+        vec![trial.row.name.clone(), rate, p99, cpu, remark(report, trial)]
     };
     let header = ["", "throughput", "p99", "CPU", Table::VERDICT_COLUMN];
-    page.table(tables::table(
-        "One option at a time, relative to the defaults",
-        &header,
-        report.trials.iter().map(cells),
-    ));
+    let caption = "One option at a time, relative to the defaults";
+    page.table(tables::table(caption, &header, report.trials.iter().map(cells)));
     if report.server_cpu_count == 1 {
-        page.text("More cores were not tried: the server had one CPU and the load generator the rest. Assign more with --server-cpus.");
+        page.text(
+            "More cores were not tried: the server had one CPU and the load generator the \
+            rest. Assign more with --server-cpus.",
+        );
     }
-    knees::add(&mut page, &finals.rows, bound, |it| {
-        if Some(it) == winner { "chosen".to_owned() } else { String::new() }
+    knees::add(&mut page, &finals.rows, bound, |index| {
+        if Some(index) == winner { "chosen".to_owned() } else { String::new() }
     });
     let all: Vec<&Row> = report.trials.iter().map(|it| &it.row).chain(rows).collect();
     page.with_runs(&all)
 }
 
 fn answer(report: &TuneReport) -> Vec<String> {
-    let (rows, bound) =
-        (&report.finals.rows, report.finals.bound.expect("a saturation point search has a bound"));
+    let rows = &report.finals.rows;
+    let bound = report.finals.bound.expect("a saturation point search has a bound");
     let winner = report.finals.best.first().copied().unwrap_or(0);
     let mut answer = vec![knees::sentence(&rows[winner], bound)];
     if let Some((need, knee)) = report.need.zip(rows[winner].means.rate) {
@@ -84,20 +76,14 @@ fn answer(report: &TuneReport) -> Vec<String> {
             (_, high) if high < need && !rows[winner].is_lower_bound() => "NOT ENOUGH",
             _ => "possibly not enough",
         };
-        answer.push(format!(
-            "That is {} times the {} that you need: {words}.",
-            times(knee.mean / need),
-            digits(need)
-        ));
+        let headroom = times(knee.mean / need);
+        answer
+            .push(format!("That is {headroom} times the {} that you need: {words}.", digits(need)));
     }
     for rival in report.finalist_count..rows.len() {
         answer.push(knees::sentence(&rows[rival], bound));
-        answer.push(rate_sentence(
-            "GridKV",
-            "sustains",
-            &rows[rival].name,
-            rate_ratio(rows, winner, rival),
-        ));
+        let ratio = rate_ratio(rows, winner, rival);
+        answer.push(rate_sentence("GridKV", "sustains", &rows[rival].name, ratio));
     }
     answer.extend(report.chosen.iter().map(|it| format!("Options: {}.", words::knobs(it))));
     answer
@@ -108,7 +94,8 @@ fn machine(report: &TuneReport) -> Vec<words::Fact> {
     let [others, stolen] = [look.others_share, look.stolen_share].map(|it| or_absent(it, percent));
     let governor = look.governor.as_ref().map(|it| format!("; governor {it}")).unwrap_or_default();
     let at_rest = format!(
-        "other processes use {others} of the CPUs, steal time is {stolen}{governor}; a sync takes {}",
+        "other processes use {others} of the CPUs, steal time is {stolen}{governor}; a sync takes \
+         {}",
         time(look.sync_us)
     );
     let limit = report
@@ -117,7 +104,6 @@ fn machine(report: &TuneReport) -> Vec<words::Fact> {
     [words::fact("idle machine", at_rest)].into_iter().chain(limit).collect()
 }
 
-/// Describes the outcome of a trial.
 fn remark(report: &TuneReport, trial: &Trial) -> String {
     let is_chosen =
         report.chosen.as_ref().is_some_and(|it| it.get(trial.option) == Some(&trial.value));
@@ -134,25 +120,21 @@ fn remark(report: &TuneReport, trial: &Trial) -> String {
 }
 
 pub(in crate::report) fn toml(report: &TuneReport) -> Option<String> {
-    let (chosen, setting) = (
-        report.chosen.as_ref().filter(|_| report.finals.partial.is_none())?,
-        &report.finals.setting,
-    );
+    let chosen = report.chosen.as_ref().filter(|_| report.finals.partial.is_none())?;
+    let setting = &report.finals.setting;
     let comment = |text: &str| format!("# {}\n", text.replace(char::is_control, " "));
     let mut text = comment(&setting.command);
     text.extend(
         words::setting(setting, &[]).iter().map(|(name, fact)| comment(&format!("{name}: {fact}"))),
     );
+    // Omit the last sentence, which lists the options that follow.
     text.extend(answer(report).iter().rev().skip(1).rev().map(|it| comment(it)));
     for (option, value) in chosen {
         text.push('\n');
         for trial in report.trials.iter().filter(|it| it.option == option) {
             let rate = or_absent(trial.ratios.rate, |it| estimate(it.estimate, times));
-            text += &comment(&format!(
-                "{}: {rate} times the default throughput: {}",
-                trial.value,
-                remark(report, trial)
-            ));
+            let (tried, outcome) = (&trial.value, remark(report, trial));
+            text += &comment(&format!("{tried}: {rate} times the default throughput: {outcome}"));
         }
         text += &format!("{option} = \"{value}\"\n");
     }

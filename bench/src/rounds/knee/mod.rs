@@ -63,12 +63,9 @@ impl FromStr for Bound {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parse = |(percentile, time): (&str, &str)| {
-            let percentile = percentile
-                .strip_prefix('p')?
-                .parse()
-                .ok()
-                .filter(|it| *it > 0.0 && *it <= 100.0)?;
-            Some(Self::new(percentile, humantime::parse_duration(time).ok()?))
+            let percentile: f64 = percentile.strip_prefix('p')?.parse().ok()?;
+            let time = humantime::parse_duration(time).ok()?;
+            (percentile > 0.0 && percentile <= 100.0).then(|| Self::new(percentile, time))
         };
         text.split_once('=')
             .and_then(parse)
@@ -142,8 +139,8 @@ pub struct Knee {
 }
 
 impl Knee {
-    /// Starts a search at the rate `start`. `uncertainty` is the expected relative distance from `start`
-    /// to the saturation point, and `precision` is the relative precision of the result.
+    /// Starts a search at the rate `start`. `uncertainty` is its expected relative distance from
+    /// the saturation point, and `precision` is the relative precision of the result.
     ///
     /// # Panics
     ///
@@ -153,8 +150,7 @@ impl Knee {
         assert!(start > 0.0 && uncertainty > 0.0 && precision > 0.0);
         Self {
             bound,
-            // Add a little slack, so that rounding cannot reject a bracket of exactly the
-            // precision.
+            // The slack keeps rounding from rejecting a bracket of exactly the precision.
             width: 1.0 + precision * 1.001,
             step: 1.0 + uncertainty,
             rate_min: start * START_SHARE_MIN,

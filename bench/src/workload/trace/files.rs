@@ -4,30 +4,30 @@ use std::io::{self, BufRead, BufReader, ErrorKind, Read};
 
 use gridkv_core::rdb::{Commands, Entries, Value};
 
-use super::{BYTES_MAX, Builder, VALUE_BYTES_MAX, len_of};
+use super::{BYTES_MAX, Builder, COMMAND_NAME_LEN_MAX, VALUE_BYTES_MAX, len_of};
 use crate::workload::Operation;
 
 /// Adds the contents of a file to `builder`, detecting the format from its first bytes.
 pub(super) fn read(mut file: impl Read, builder: &mut Builder) -> io::Result<()> {
     let mut head = Vec::new();
     file.by_ref().take(64).read_to_end(&mut head)?;
-    let begins = |with: &str| head.starts_with(with.as_bytes());
-    let has_version = |name: &str| begins(name) && head.get(name.len()) == Some(&b'0');
-    let (is_dump, is_log) =
-        (has_version("REDIS") || has_version("VALKEY"), begins("*") || begins("#TS:"));
+    let has_prefix = |prefix: &str| head.starts_with(prefix.as_bytes());
     let after_time = head.iter().position(|it| !b"0123456789.OK\r\n".contains(it));
     let is_monitor = after_time.is_some_and(|at| at > 0 && head[at..].starts_with(b" ["));
     let input = BufReader::new(head.as_slice().chain(file));
-    match (is_dump, is_log, is_monitor) {
-        (true, ..) => dump(input, builder),
-        (_, true, _) => append_only(input, builder),
-        (.., true) => monitor(input, builder),
-        _ => table(input, builder),
+    if has_prefix("REDIS0") || has_prefix("VALKEY0") {
+        dump(input, builder)
+    } else if has_prefix("*") || has_prefix("#TS:") {
+        append_only(input, builder)
+    } else if is_monitor {
+        monitor(input, builder)
+    } else {
+        table(input, builder)
     }
 }
 
-fn invalid(line: u64, why: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("line {line}: {why}"))
+fn invalid(line: u64, reason: &str) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, format!("line {line}: {reason}"))
 }
 
 fn dump(input: impl BufRead, builder: &mut Builder) -> io::Result<()> {
@@ -100,11 +100,10 @@ fn unquote(text: &[u8]) -> Option<Vec<Vec<u8>>> {
                     b't' => b'\t',
                     b'a' => 7,
                     b'b' => 8,
-                    b'x' => u8::from_str_radix(
-                        str::from_utf8(&[bytes.next()?, bytes.next()?]).ok()?,
-                        16,
-                    )
-                    .ok()?,
+                    b'x' => {
+                        let hex = [bytes.next()?, bytes.next()?];
+                        u8::from_str_radix(str::from_utf8(&hex).ok()?, 16).ok()?
+                    }
                     other => other,
                 },
                 other => other,
@@ -133,8 +132,9 @@ fn table(input: impl Read, builder: &mut Builder) -> io::Result<()> {
         if line == 1
             && let Some(at) = column(&["key"])
         {
-            (key_at, operation_at, size_at) =
-                (at, column(&["op", "operation", "command"]), column(&["size", "value_size"]));
+            key_at = at;
+            operation_at = column(&["op", "operation", "command"]);
+            size_at = column(&["size", "value_size"]);
             continue;
         }
         if !builder.has_capacity() {
@@ -155,9 +155,8 @@ fn table(input: impl Read, builder: &mut Builder) -> io::Result<()> {
             Some("incr") => Some(Operation::Increment),
             Some("append") => Some(Operation::Append),
             Some(other) => {
-                builder.record_skipped(
-                    &other.chars().take(32).collect::<String>().escape_debug().to_string(),
-                );
+                let name: String = other.chars().take(COMMAND_NAME_LEN_MAX).collect();
+                builder.record_skipped(&name.escape_debug().to_string());
                 continue;
             }
         };

@@ -21,20 +21,22 @@ use std::path::PathBuf;
 
 use gridkv_core::resp::encode_command;
 
-use super::{CommandTemplate, Mix, Operation};
+use super::{CustomCommand, INVERSE_GOLDEN_RATIO, Mix, Operation};
 
 /// Reading stops after this many bytes of keys and commands, or after this many requests.
 const BYTES_MAX: usize = 1 << 30;
 const STEP_COUNT_MAX: usize = 20_000_000;
 const VALUE_BYTES_MAX: u32 = 512 << 20;
 const COMMAND_COUNT_MAX: usize = 200;
+const COMMAND_NAME_LEN_MAX: usize = 32;
 
 /// Commands that are not replayed because they change or block a connection, or act on the whole
 /// server.
-const SKIPPED_COMMANDS: &str = "acl asking auth bgrewriteaof bgsave blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax \
-    bzpopmin client cluster config debug discard exec failover flushall flushdb function gridkv hello migrate module \
-    monitor multi psubscribe psync punsubscribe quit readonly readwrite replconf replicaof reset save script select \
-    shutdown slaveof ssubscribe subscribe sunsubscribe swapdb sync unsubscribe unwatch wait waitaof watch xread xreadgroup";
+const SKIPPED_COMMANDS: &str = "acl asking auth bgrewriteaof bgsave blmove blmpop blpop brpop \
+    brpoplpush bzmpop bzpopmax bzpopmin client cluster config debug discard exec failover flushall \
+    flushdb function gridkv hello migrate module monitor multi psubscribe psync punsubscribe quit \
+    readonly readwrite replconf replicaof reset save script select shutdown slaveof ssubscribe \
+    subscribe sunsubscribe swapdb sync unsubscribe unwatch wait waitaof watch xread xreadgroup";
 
 /// Recorded keys and requests.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -83,7 +85,7 @@ impl Trace {
             let read = std::fs::File::open(path).and_then(|it| files::read(it, &mut builder));
             read.map_err(|error| format!("--replay {}: {error}", path.display()))?;
         }
-        builder.finish().map_err(|why| format!("--replay: {why}"))
+        builder.finish().map_err(|reason| format!("--replay: {reason}"))
     }
 
     /// Returns the number of keys that `--load` writes.
@@ -104,12 +106,9 @@ impl Trace {
 
     /// Returns the commands that [`Operation::Command`] indexes.
     #[must_use]
-    pub fn commands(&self) -> Vec<CommandTemplate> {
-        let command = |name| CommandTemplate::parse(&format!("{name}={name}"));
-        self.names
-            .iter()
-            .map(|it| command(it).expect("command names were validated when read"))
-            .collect()
+    pub fn commands(&self) -> Vec<CustomCommand> {
+        let parsed = self.names.iter().map(|name| CustomCommand::parse(&format!("{name}={name}")));
+        parsed.map(|it| it.expect("command names were validated when read")).collect()
     }
 
     /// Describes the size of the trace and anything that was skipped.
@@ -133,7 +132,7 @@ impl Trace {
 
     /// Returns the first step of a run. The golden ratio spreads short runs over the entire trace.
     pub(super) fn start_of(&self, run_number: u32) -> u64 {
-        ((f64::from(run_number) * 0.618).fract() * self.steps.len() as f64) as u64
+        ((f64::from(run_number) * INVERSE_GOLDEN_RATIO).fract() * self.steps.len() as f64) as u64
     }
 
     /// Returns the step at position `count`, wrapping around, and its index.
@@ -163,7 +162,7 @@ impl Trace {
         self.value_bytes_max
     }
 
-    /// Returns the total size of the loaded keys and their values, assuming `usual` bytes for
+    /// Returns the total size of the loaded keys and their values, assuming `default_len` bytes for
     /// values of unknown size.
     pub(super) fn payload_bytes(&self, usual: f64) -> f64 {
         let loaded = self.keys.iter().filter(|it| it.is_loaded);
@@ -188,15 +187,11 @@ impl Builder {
     }
 
     fn record_skipped(&mut self, what: &str) {
-        let is_listed = self.trace.skipped.len() < COMMAND_COUNT_MAX;
-        *self
-            .trace
-            .skipped
-            .entry(if is_listed { what } else { "others" }.to_owned())
-            .or_default() += 1;
+        let label = if self.trace.skipped.len() < COMMAND_COUNT_MAX { what } else { "others" };
+        *self.trace.skipped.entry(label.to_owned()).or_default() += 1;
     }
 
-    /// Interns a key and returns its number. Its first use determines whether it is loaded, and the
+    /// Interns a key and returns its index. Its first use determines whether it is loaded, and the
     /// first known size becomes its value size.
     fn key(&mut self, text: &[u8], value_len: Option<u32>, is_loaded: bool) -> u32 {
         let Trace { bytes, keys, value_bytes_max, .. } = &mut self.trace;
@@ -225,13 +220,14 @@ impl Builder {
         let name =
             String::from_utf8_lossy(words.first().copied().unwrap_or_default()).to_lowercase();
         let is_name = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
-        if !(1..=32).contains(&name.len()) || !name.chars().all(is_name) {
+        if !(1..=COMMAND_NAME_LEN_MAX).contains(&name.len()) || !name.chars().all(is_name) {
             return self.record_skipped("unreadable");
         }
         let operation = self.operation(&name, words.len());
         let Some(operation) = operation else { return self.record_skipped(&name) };
         let value_len =
             matches!(operation, Operation::Set | Operation::Append).then(|| len_of(words[2]));
+        // The first key of a script follows its source and the key count.
         let is_script = name.starts_with("eval") || name.starts_with("fcall");
         let text = words.get(if is_script { 3 } else { 1 }).copied().unwrap_or_default();
         let reads_string =
@@ -277,6 +273,7 @@ impl Builder {
         if named_count > 0 && named_count < trace.steps.len() {
             return Err("some requests specify an operation and others do not".to_owned());
         }
+        // Move the keys to load to the front, and renumber the references to them.
         let mut order: Vec<usize> = (0..trace.keys.len()).collect();
         order.sort_by_key(|it| !trace.keys[*it].is_loaded);
         let mut places = vec![0; order.len()];

@@ -8,9 +8,8 @@ use crate::workload::{Generator, Part, Workload};
 fn workload(file: &[u8], options: &str) -> Result<Workload, String> {
     let mut place = tempfile::NamedTempFile::new().unwrap();
     place.write_all(file).unwrap();
-    parse_measure("in-core", &format!("--replay {} {options}", place.path().display()))
-        .workload
-        .workload()
+    let line = format!("--replay {} {options}", place.path().display());
+    parse_measure("in-core", &line).workload.workload()
 }
 
 /// Formats the first `count` requests: recorded ones as their arguments, others as operation, key
@@ -53,11 +52,9 @@ const MONITOR: &str = r#"OK
 fn monitor_output_is_replayed_cyclically() {
     let workload = workload(MONITOR.as_bytes(), "").unwrap();
     let set = r#"set a x\x00\"\n"#;
-    assert_eq!(
-        requests(&workload, 6),
-        [set, "GET count", "EVAL s 1 h", "INCR count", "MGET b c", set]
-    );
-    assert_eq!(loaded(&workload), ["set b 64", "set c 64"], "only strings that were there");
+    let expected = [set, "GET count", "EVAL s 1 h", "INCR count", "MGET b c", set];
+    assert_eq!(requests(&workload, 6), expected);
+    assert_eq!(loaded(&workload), ["set b 64", "set c 64"], "only preexisting strings are loaded");
     assert!(workload.origin.unwrap().ends_with("skipped: 1 flushall, 1 select"));
 }
 
@@ -92,10 +89,8 @@ fn dump_provides_keys_and_aof_provides_requests() {
     assert_eq!(requests(&workload(&file, "--reads 0").unwrap(), 1), ["set k 5"]);
     file.extend(b"*2\r\n$3\r\nDEL\r\n$1\r\nk\r\n*2\r\n$3\r\nDE");
     let workload = workload(&file, "").unwrap();
-    assert_eq!(
-        (requests(&workload, 1), loaded(&workload)),
-        (vec!["DEL k".to_owned()], vec!["set k 5".to_owned()])
-    );
+    assert_eq!(requests(&workload, 1), ["DEL k"]);
+    assert_eq!(loaded(&workload), ["set k 5"]);
 }
 
 #[test]
@@ -128,10 +123,8 @@ fn damaged_files_never_panic() {
         let (at, from) = (rng.usize(..file.len()), rng.usize(..file.len()));
         file[at] = file[from];
         if let Ok(workload) = workload(&file, "--distinct") {
-            assert_eq!(
-                requests(&workload, 10).len() + loaded(&workload).len(),
-                10 + workload.key_count as usize
-            );
+            assert_eq!(requests(&workload, 10).len(), 10);
+            assert_eq!(loaded(&workload).len() as u64, workload.key_count);
         }
     }
 }

@@ -64,7 +64,6 @@ use std::time::Duration;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::certificate::{CERTIFICATE_BYTES, Certificate};
-use super::introduction::take;
 use super::key::{Digest, SIGNATURE_BYTES};
 use super::public_key::{KEY_BYTES, PublicKey};
 use super::trust::{Mode, Security, Trust};
@@ -72,6 +71,7 @@ use super::window::{Budget, Window};
 use super::{Local, Sender, hash_name};
 use crate::model::MemberId;
 use crate::time::WallTime;
+use crate::wire::take;
 
 /// Maximum payload size in bytes.
 pub const PAYLOAD_BYTES_MAX: usize = 1_200;
@@ -182,7 +182,7 @@ pub struct Arrival {
 }
 
 /// Signs and verifies the datagrams of one node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct DatagramSeal {
     next_sequence: u64,
     /// Senders with a verified signature, and a verified certificate if they need one.
@@ -215,23 +215,15 @@ impl KnownSender {
 }
 
 impl DatagramSeal {
-    /// Creates the state for a process that started at `run`, in milliseconds since the Unix epoch.
+    /// Creates the state for a process that started `started_ms` milliseconds after the Unix epoch.
     ///
     /// # Panics
     ///
-    /// Panics if `run` exceeds [`WallTime::MAX`].
+    /// Panics if `started_ms` exceeds [`WallTime::MAX`].
     #[must_use]
     pub fn new(run: u64) -> Self {
         assert!(run <= WallTime::MAX.as_millis());
-        Self {
-            next_sequence: run << 16,
-            senders: BTreeMap::new(),
-            members: BTreeSet::new(),
-            budget: Budget::default(),
-            member_budget: Budget::default(),
-            unknown_budget: Budget::default(),
-            stats: DatagramStats::default(),
-        }
+        Self { next_sequence: run << 16, ..Self::default() }
     }
 
     /// Forces each sender's certificate to be verified again with its next datagram. Called when
@@ -349,13 +341,8 @@ impl DatagramSeal {
         let sender = self.senders.get(&key);
         let needs_certificate = match trust {
             // The node's own key need not be in its list.
-            Trust::Keys(_) if key == local.identity.public() => false,
-            Trust::Keys(_) => {
-                trust
-                    .verify_peer(key, None, &local.cluster)
-                    .map_err(|_| DatagramError::Untrusted)?;
-                false
-            }
+            Trust::Keys(keys) if key == local.identity.public() || keys.contains(&key) => false,
+            Trust::Keys(_) => return Err(DatagramError::Untrusted),
             Trust::ClusterKeys { .. } => !sender.is_some_and(|it| it.is_certified),
         };
         if sender.is_some_and(|it| !it.is_idle(wall) && !it.window.is_new(sequence)) {
@@ -417,8 +404,8 @@ impl DatagramSeal {
         }
         let window = Window::starting_at(sequence);
         let budget = Budget::default();
-        let (is_certified, address) = (true, from);
-        let sender = KnownSender { window, heard_at: wall, is_certified, address, budget };
+        let sender =
+            KnownSender { window, heard_at: wall, is_certified: true, address: from, budget };
         self.senders.insert(key, sender);
         Ok(())
     }
@@ -437,9 +424,8 @@ struct Signed<'a> {
 }
 
 impl<'a> Signed<'a> {
-    /// Parses the part after the header.
-    fn read(mode: Mode, bytes: &'a [u8], after_header: &'a [u8]) -> Option<Self> {
-        let mut rest = after_header;
+    /// Parses `rest`, the part of `bytes` after the header.
+    fn read(mode: Mode, bytes: &'a [u8], mut rest: &'a [u8]) -> Option<Self> {
         let key = PublicKey(take(&mut rest)?);
         let sequence = u64::from_le_bytes(take(&mut rest)?);
         let wall = WallTime::from_millis(u64::from_le_bytes(take(&mut rest)?));
@@ -458,10 +444,7 @@ fn read_header(bytes: &[u8]) -> Option<(Mode, u64, &[u8])> {
     if bytes.len() > DATAGRAM_BYTES_MAX {
         return None;
     }
-    let mut rest = bytes;
-    if take(&mut rest)? != MAGIC {
-        return None;
-    }
+    let mut rest = bytes.strip_prefix(&MAGIC)?;
     let [FORMAT, mode, 0, 0] = take(&mut rest)? else { return None };
     let tag = u64::from_le_bytes(take(&mut rest)?);
     Some((Mode::from_byte(mode)?, tag, rest))

@@ -207,7 +207,6 @@ fn datagram_with_own_key_is_accepted() {
     }
 }
 
-/// A certificate must be signed by this cluster key and issued for this cluster.
 #[test]
 fn certificate_must_match_cluster_and_cluster_key() {
     let receiver = certified(2, 999, "blue");
@@ -245,8 +244,7 @@ fn flood_is_throttled_without_starving_others() {
     let first = flood.seal(&flooded, WALL, PAYLOAD);
     assert!(receiving.open(&receiver, from_home(WALL), &first).is_ok());
     // Forged datagrams in the name of a known sender and of an unknown one.
-    for forged in [flood.seal(&flooded, WALL, PAYLOAD), sent(&listed(4, &[2]))] {
-        let mut forged = forged;
+    for mut forged in [flood.seal(&flooded, WALL, PAYLOAD), sent(&listed(4, &[2]))] {
         *forged.last_mut().unwrap() ^= 1;
         for _ in 0..1_000 {
             assert!(receiving.open(&receiver, from_home(WALL), &forged).is_err());

@@ -120,7 +120,7 @@ pub struct Keys {
 
 impl fmt::Debug for Keys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Keys(..)")
+        f.write_str("SessionKeys(..)")
     }
 }
 
@@ -308,9 +308,7 @@ fn verify_peer(
         return Err(Refusal::Own);
     }
     if let Security::Sign(trust) = &local.security {
-        trust
-            .verify_peer(peer.key, peer.certificate, &local.cluster)
-            .map_err(|error| Refusal::from_trust_error(error, peer.key))?;
+        trust.verify_peer(peer.key, peer.certificate, &local.cluster)?;
     }
     let cluster_id = peer.hello.cluster_id;
     if cluster_id != hello.cluster_id && cluster_id != 0 && hello.cluster_id != 0 {

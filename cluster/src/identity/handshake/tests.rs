@@ -73,7 +73,7 @@ impl Ends<'_> {
     }
 }
 
-/// Runs a handshake, passing each message and its index through `change`, and returns both ends'
+/// Runs a handshake, passing each message and its index through `tamper`, and returns both ends'
 /// results.
 fn run(
     initiator: &Local,
@@ -147,6 +147,15 @@ proptest! {
     }
 }
 
+/// Restricts `modify` to the message with index `nth`.
+fn on_nth(nth: usize, modify: impl Fn(&mut Vec<u8>)) -> impl FnMut(usize, &mut Vec<u8>) {
+    move |index, message| {
+        if index == nth {
+            modify(message);
+        }
+    }
+}
+
 #[test]
 fn modified_byte_fails_signed_handshake() {
     for (initiator, responder) in &pairs()[1..] {
@@ -154,11 +163,7 @@ fn modified_byte_fails_signed_handshake() {
         run(initiator, responder, |number, message| lens[number] = message.len()).unwrap();
         for (number, len) in lens.into_iter().enumerate() {
             for at in 0..len {
-                let changed = run(initiator, responder, |it, message| {
-                    if it == number {
-                        message[at] ^= 1;
-                    }
-                });
+                let changed = run(initiator, responder, on_nth(number, |it| it[at] ^= 1));
                 assert!(changed.is_err(), "message {number}, byte {at}");
             }
         }
@@ -169,17 +174,9 @@ fn modified_byte_fails_signed_handshake() {
 fn truncated_or_padded_message_is_refused() {
     for (initiator, responder) in &pairs() {
         for number in 0..3 {
-            let longer = run(initiator, responder, |it, message| {
-                if it == number {
-                    message.extend([0; 8]);
-                }
-            });
+            let longer = run(initiator, responder, on_nth(number, |it| it.extend([0_u8; 8])));
             assert_eq!(longer.unwrap_err(), Refusal::Malformed);
-            let shorter = run(initiator, responder, |it, message| {
-                if it == number {
-                    message.truncate(message.len() - 1);
-                }
-            });
+            let shorter = run(initiator, responder, on_nth(number, |it| it.truncate(it.len() - 1)));
             assert_eq!(shorter.unwrap_err(), Refusal::Malformed);
         }
     }
@@ -229,7 +226,6 @@ fn ended_handshake_takes_no_input() {
     assert_eq!(ends.send_to_responder(&first).unwrap_err(), Refusal::Malformed);
 }
 
-/// A node that enables signing during a handshake rejects the unsigned peer.
 #[test]
 fn signing_begun_midway_admits_nobody_unsigned() {
     let (initiator, responder) = (local(1, Security::Off), local(2, Security::Off));
@@ -254,7 +250,6 @@ fn untrusted_key_is_refused_before_verification() {
     assert_eq!(ends.send_to_initiator(&second).unwrap_err(), expected);
 }
 
-/// A certificate must be signed by this cluster key and issued for this cluster.
 #[test]
 fn certificate_must_match_cluster_and_cluster_key() {
     let responder = certified(2, 9, "blue");
@@ -307,13 +302,8 @@ fn clusters_of_one_name_stay_apart() {
     {
         let (_, first) = Handshake::initiate(&initiator, with(theirs, 1), [1; 32], TARGET);
         let mut answering = Handshake::respond(&responder, with(own, 2), [2; 32], TARGET);
-        match answering.on_message(&responder, &first) {
-            Ok(_) => assert!(is_accepted),
-            Err(refusal) => {
-                assert!(!is_accepted);
-                assert_eq!(refusal, Refusal::OtherClusterId { cluster_id: theirs });
-            }
-        }
+        let expected = (!is_accepted).then_some(Refusal::OtherClusterId { cluster_id: theirs });
+        assert_eq!(answering.on_message(&responder, &first).err(), expected);
     }
 }
 
@@ -335,7 +325,7 @@ fn low_order_ephemeral_key_is_refused() {
         first[40..72].copy_from_slice(&weak);
         let HandshakeState::AwaitResponder { introduction, .. } = &mut ends.initiator.1.state
         else {
-            panic!("it has introduced itself")
+            panic!("the initiator awaits the responder")
         };
         introduction.clone_from(&first);
         let second = send(ends.send_to_responder(&first).unwrap());

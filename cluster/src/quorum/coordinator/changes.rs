@@ -118,13 +118,13 @@ impl Coordinator {
             queue.pop_front();
             let Some(OperationState::Waiting(common, Waiting::Change(kind))) = self.ops.take(id)
             else {
-                unreachable!("the operation is a change")
+                unreachable!("the operation is a read-modify-write")
             };
             let round = round.get_or_insert_with(|| Round::new(common.clone(), Quorum::of(1)));
             round.ops.push(id);
             self.ops.put(id, OperationState::Change(common, kind));
         }
-        let round = round.expect("the first is a change");
+        let round = round.expect("the queue starts with a read-modify-write");
         assert_eq!(key, round.common.key);
         self.rounds.insert(round_id, round);
         let previous = self.keys.insert(key, (round_id, queue));
@@ -153,7 +153,7 @@ impl Coordinator {
     /// Starts the prepare phase of a new attempt.
     fn start_attempt(&mut self, now: Now, id: OpId) {
         let rule = self.rule();
-        let round = self.rounds.get_mut(&id).expect("the round is open");
+        let round = self.rounds.get_mut(&id).expect("the round is in flight");
         let Some(view) = &self.view else { return };
         if round.was_flushed(view.topology.cleared()) {
             return self.fail_round(now, id, Why::Contended);
@@ -164,7 +164,7 @@ impl Coordinator {
             Ok((targets, _)) => targets,
             Err(error) => return self.fail_round(now, id, error),
         };
-        let round = self.rounds.get_mut(&id).expect("the round is open");
+        let round = self.rounds.get_mut(&id).expect("the round is in flight");
         let ballot = self.clock.tick_ballot(now.timestamp(), round.ops.len());
         round.quorum = quorum;
         if round.attempt_count > 0 {
@@ -191,7 +191,7 @@ impl Coordinator {
         if targets.needs_retry() {
             self.retries.add(now.at + RETRY_DELAY, id);
         }
-        self.rounds.get_mut(&id).expect("the round is open").targets = targets;
+        self.rounds.get_mut(&id).expect("the round is in flight").targets = targets;
     }
 
     /// Returns a variant of the request that avoids transferring a large hash in full, if one
@@ -229,7 +229,7 @@ impl Coordinator {
             ReplyKind::Refused { reason, .. } => Some(status_of(reason)),
             _ => None,
         };
-        let round = self.rounds.get_mut(&id).expect("the round is open");
+        let round = self.rounds.get_mut(&id).expect("the round is in flight");
         if round.attempt != attempt {
             return;
         }
@@ -301,7 +301,7 @@ impl Coordinator {
             }
             RoundProgress::Done => self.complete_round(now, id),
             RoundProgress::Preempted => {
-                let round = self.rounds.get_mut(&id).expect("the round is open");
+                let round = self.rounds.get_mut(&id).expect("the round is in flight");
                 // Use randomized exponential backoff, so that two proposers do not keep colliding.
                 let bound = 1_u64 << round.attempt_count.min(6);
                 let delay = Duration::from_micros(self.rng.u64(100..=1_000 * bound));
@@ -327,7 +327,7 @@ impl Coordinator {
     }
 
     pub(super) fn retry_round(&mut self, now: Now, id: OpId) {
-        let round = self.rounds.get_mut(&id).expect("the round is open");
+        let round = self.rounds.get_mut(&id).expect("the round is in flight");
         match round.phase {
             Phase::Backoff => self.start_attempt(now, id),
             Phase::Preparing if round.is_value_missing => {
@@ -340,7 +340,7 @@ impl Coordinator {
                 self.send_round(now, id, key);
             }
             Phase::Accepting => {
-                let proposed = round.proposed.clone().expect("the second phase proposes something");
+                let proposed = round.proposed.clone().expect("the accept phase has a proposal");
                 self.send_round(now, id, proposed);
             }
             Phase::Confirming => {
@@ -354,7 +354,7 @@ impl Coordinator {
     /// Restarts a round after its key's replica set has changed. If the driver is computing a new
     /// value, the restart is deferred until it has finished.
     pub(super) fn retarget_round(&mut self, now: Now, id: OpId) {
-        let round = self.rounds.get_mut(&id).expect("the round is open");
+        let round = self.rounds.get_mut(&id).expect("the round is in flight");
         probe!(round.phase != Phase::Backoff, "epoch change inside a round");
         match round.phase {
             Phase::Computing => round.is_moved = true,
@@ -363,7 +363,7 @@ impl Coordinator {
                 round.abort_attempt();
                 self.start_attempt(now, id);
             }
-            Phase::Complete => unreachable!("an ended round is removed"),
+            Phase::Complete => unreachable!("a completed round is removed"),
         }
     }
 
@@ -418,7 +418,7 @@ impl Coordinator {
                         version: ballot,
                     });
                     let previous = self.computing.insert(op, computing);
-                    assert!(previous.is_none(), "the driver is asked for one thing at a time");
+                    assert!(previous.is_none(), "an operation has one computation in flight");
                     return;
                 }
                 Some(OperationState::Change(_, ChangeKind::Put(draft))) => {
@@ -433,13 +433,13 @@ impl Coordinator {
     /// Handles the driver's result for [`CoordinatorOutput::Compute`].
     pub fn computed(&mut self, now: Now, op: OpId, computed: Computed) {
         self.assert_drained();
-        let mut computing = self.computing.remove(&op).expect("the driver was asked");
+        let mut computing = self.computing.remove(&op).expect("a computation was requested");
         // All operations of the round may have timed out in the meantime.
         let Some(round) = self.rounds.get(&computing.round) else { return };
         let ballot = round.ballot;
         computing.has_deleted_nothing |= matches!(computed, Computed::KeepDeleted);
         if let Computed::Put(mut draft) = computed {
-            assert_eq!(draft.mutation().key, &*round.common.key, "a change writes its own key");
+            assert_eq!(draft.mutation().key, &*round.common.key, "a round writes only its key");
             computing.put(op, &mut draft, ballot);
         }
         self.compute_next(now, computing);
@@ -449,7 +449,7 @@ impl Coordinator {
     /// Completes the computation and proposes the result, unless all replicas that promised already
     /// have it.
     fn finish_compute(&mut self, now: Now, computing: Computing) {
-        assert!(computing.remaining.is_empty(), "every change is made");
+        assert!(computing.remaining.is_empty(), "all operations are computed");
         let Computing {
             round: id,
             record,
@@ -460,7 +460,7 @@ impl Coordinator {
             version,
             ..
         } = computing;
-        let round = self.rounds.get_mut(&id).expect("the round is open");
+        let round = self.rounds.get_mut(&id).expect("the round is in flight");
         for SharedRead { op, mut record, writer_count } in shared_reads {
             if let Some(count) = writer_count {
                 let version = round.version_before(writers.len() - count);
@@ -499,7 +499,7 @@ impl Coordinator {
     /// Starts the accept phase.
     fn propose(&mut self, now: Now, id: OpId, proposed: Archive) {
         let Some(view) = &self.view else { return };
-        let round = self.rounds.get_mut(&id).expect("the round is open");
+        let round = self.rounds.get_mut(&id).expect("the round is in flight");
         let targets = Targets::new(view.placement.set(round.common.token));
         round.accept(targets, Rc::clone(&proposed));
         self.send_round(now, id, proposed);
@@ -507,7 +507,7 @@ impl Coordinator {
 
     /// Completes a successful round and all of its operations.
     fn complete_round(&mut self, now: Now, id: OpId) {
-        let round = self.rounds.remove(&id).expect("a round ends once");
+        let round = self.rounds.remove(&id).expect("a round completes once");
         assert_eq!(round.phase, Phase::Complete);
         self.stats.rounds += 1;
         self.stats.changes += round.ops.len() as u64;
@@ -537,7 +537,7 @@ impl Coordinator {
 
     /// Fails a round and all of its operations.
     fn fail_round(&mut self, now: Now, id: OpId, error: Why) {
-        let round = self.rounds.remove(&id).expect("a round ends once");
+        let round = self.rounds.remove(&id).expect("a round completes once");
         self.ops.take(id);
         let may_be_applied = round.may_be_applied();
         for op in &round.ops {
@@ -557,12 +557,12 @@ impl Coordinator {
     /// Times out one operation. Its round continues for the other operations.
     pub(super) fn expire_change(&mut self, now: Now, op: OpId) {
         let Some(OperationState::Change(common, kind)) = self.ops.take(op) else {
-            unreachable!("the operation is a change")
+            unreachable!("the operation is a read-modify-write")
         };
         self.reads.remove(&op);
-        let (id, _) = self.keys.get(&common.key).expect("the round is open");
+        let (id, _) = self.keys.get(&common.key).expect("the round is in flight");
         let id = *id;
-        let round = self.rounds.get_mut(&id).expect("the round is open");
+        let round = self.rounds.get_mut(&id).expect("the round is in flight");
         round.ops.retain(|it| *it != op);
         // The round's proposal includes this operation, and may be retried.
         let is_still_proposed = !round.ops.is_empty()

@@ -23,6 +23,8 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
+use smallvec::SmallVec;
+
 use super::super::op::{Common, OpId, Outcome, Why};
 use super::ops::{OperationState, Waiting};
 use super::{Coordinator, CoordinatorOutput, View, request_of};
@@ -44,7 +46,6 @@ pub(super) struct Clocks {
     /// End of the quiet period, during which no versions are issued. It starts when the node first
     /// learns of the cluster.
     quiet_until: Option<Instant>,
-    /// Time of the last clock request.
     requested_at: Option<Instant>,
     /// Operations that need a version, and those that started after them, in order.
     waiting: VecDeque<OpId>,
@@ -72,9 +73,8 @@ impl Coordinator {
     /// accepted.
     #[must_use]
     pub fn clock_error(&self, now: Now) -> Option<Why> {
-        let has_cluster = self.view.as_ref().is_some_and(|view| view.own.is_some());
         let has_majority = self.clocks.has_majority || self.knows_majority_of_clocks();
-        if has_cluster && !(has_majority && self.is_past_quiet(now)) {
+        if self.member_view().is_some() && !(has_majority && self.is_past_quiet(now)) {
             return Some(Why::ClocksUnheard);
         }
         let drift_max = self.config.drift_max;
@@ -134,7 +134,7 @@ impl Coordinator {
         if !self.may_issue_versions(now) {
             return;
         }
-        assert!(self.view.is_some(), "the clocks of a cluster's members were heard");
+        assert!(self.view.is_some(), "a majority implies a cluster");
         for id in std::mem::take(&mut self.clocks.waiting) {
             match self.ops.take(id) {
                 Some(OperationState::Waiting(common, waiting)) => {
@@ -146,16 +146,15 @@ impl Coordinator {
     }
 
     fn knows_majority_of_clocks(&self) -> bool {
-        let Some(view) = self.view.as_ref().filter(|view| view.own.is_some()) else { return false };
+        let Some(view) = self.member_view() else { return false };
         let members = view.topology.present_members().map(Member::node);
         let others = members.filter(|node| view.own != Some(*node));
         let known_count = others.filter(|node| self.skew.was_bounded(*node)).count();
         (known_count + 1) * 2 > view.topology.present_members().count()
     }
 
-    /// Returns the time of the next clock request.
     pub(super) fn clocks_due_at(&self) -> Option<Instant> {
-        let view = self.view.as_ref().filter(|view| view.own.is_some())?;
+        let view = self.member_view()?;
         let has_others = view.reachable.iter().any(|node| view.own != Some(*node));
         let delay =
             if self.clocks.has_majority { CLOCK_QUERY_INTERVAL } else { CLOCK_QUERY_RETRY_DELAY };
@@ -173,19 +172,15 @@ impl Coordinator {
             view.own != Some(**node)
                 && !self.skew.is_bounded_since(**node, now.at, CLOCK_QUERY_INTERVAL)
         };
-        let to: smallvec::SmallVec<[NodeId; 5]> =
-            view.reachable.iter().filter(is_due).copied().collect();
+        let to: SmallVec<_> = view.reachable.iter().filter(is_due).copied().collect();
         if to.is_empty() {
             return;
         }
         // The request ID identifies the send time.
         let id = self.ops.add();
         self.skew.mark(id, now.at);
-        let ask = PeerRequest {
-            request: request_of(id, 0),
-            epoch: view.epoch(),
-            kind: PeerRequestKind::Clock,
-        };
+        let kind = PeerRequestKind::Clock;
+        let ask = PeerRequest { request: request_of(id, 0), epoch: view.epoch(), kind };
         let mutation = Rc::new(encode_key(&[], Version::ZERO));
         self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
     }

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use rkyv::util::AlignedVec;
 
 use super::ops::OperationState;
-use super::{Coordinator, CoordinatorOutput, OpId, View, request_of};
+use super::{Coordinator, CoordinatorOutput, OpId, request_of};
 use crate::model::NodeId;
 use crate::mutation;
 use crate::quorum::catch_up::{BATCH_COUNT, SliceEnd};
@@ -32,22 +32,14 @@ impl LogSlice {
 }
 
 impl Coordinator {
-    /// Asks the driver to read the sync log for each peer that is due for catch-up.
+    /// Asks the driver to read the sync log for each peer that is due for catch-up. This node
+    /// counts as a peer, because its own store may have rejected a write.
     pub(super) fn start_due_catch_up(&mut self, now: Now) {
         if let Some(view) = &self.view {
             self.catch_up.retain_members(|peer| view.topology.by_node(peer).is_some());
         }
-        while let Some((peer, from)) = self
-            .catch_up
-            .due(now.at, |peer| self.view.as_ref().is_some_and(|it| can_catch_up(it, peer)))
-        {
-            // A batch counts as in flight while the driver reads it.
-            self.catch_up.start_batch(
-                now.at,
-                peer,
-                SliceEnd { next: from, lost_count: 0, is_last: false },
-                1,
-            );
+        while let Some((peer, from)) = self.catch_up.due(now.at, |it| self.is_reachable(it)) {
+            self.catch_up.start_read(now.at, peer, from);
             self.outputs.push_back(CoordinatorOutput::CatchUp { peer, from });
         }
     }
@@ -58,16 +50,15 @@ impl Coordinator {
         self.assert_drained();
         assert!(slice.entries.len() <= LogSlice::COUNT_MAX);
         let Some(view) = &self.view else { return };
-        let placement = std::sync::Arc::clone(&view.placement);
         let epoch_for_peer = |entry: &AlignedVec| {
             let mutation = mutation::access(entry).expect("a local archive is valid");
-            let set = placement.set(Slot::of(mutation.key).first());
+            let set = view.placement.set(Slot::of(mutation.key).first());
             set.nodes().contains(&peer).then_some(set.since())
         };
         let entries =
             slice.entries.iter().filter_map(|entry| Some((entry, epoch_for_peer(entry)?)));
         let entries: Vec<(&AlignedVec, u64)> = entries.collect();
-        let can_send = can_catch_up(view, peer);
+        let can_send = self.is_reachable(peer);
         let slice_end =
             SliceEnd { next: slice.next, lost_count: slice.lost_count, is_last: slice.is_last };
         self.catch_up.start_batch(now.at, peer, slice_end, entries.len());
@@ -82,7 +73,8 @@ impl Coordinator {
             self.stats.caught_up += 1;
             let ask =
                 PeerRequest { request: request_of(id, 0), epoch, kind: PeerRequestKind::Repair };
-            let (to, mutation) = ([peer].into_iter().collect(), Rc::new(entry.clone()));
+            let to = smallvec::smallvec![peer];
+            let mutation = Rc::new(entry.clone());
             self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });
         }
         self.end_event();
@@ -96,10 +88,4 @@ impl Coordinator {
         self.catch_up.on_reply(now.at, peer, is_confirmed);
         self.start_due_catch_up(now);
     }
-}
-
-/// Returns true if a peer can receive catch-up. This node counts as a peer, because its own store
-/// may have rejected a write.
-fn can_catch_up(view: &View, peer: NodeId) -> bool {
-    view.reachable.contains(&peer)
 }

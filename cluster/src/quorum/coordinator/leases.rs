@@ -151,13 +151,13 @@ impl Coordinator {
 
     /// Restarts a lease read as a majority read.
     pub(super) fn read_majority(&mut self, now: Now, id: OpId) {
-        let Some(OperationState::Read(own)) = self.ops.take(id) else {
+        let Some(OperationState::Read(lease_read)) = self.ops.take(id) else {
             unreachable!("the operation is a read")
         };
-        let Some(mut read) = self.new_read(id, own.common) else { return };
-        read.attempt = own.attempt.wrapping_add(1);
+        let Some(mut read) = self.new_read(id, lease_read.common) else { return };
+        read.attempt = lease_read.attempt.wrapping_add(1);
         let view = self.view.as_ref().expect("the view is set");
-        if view.own.is_some_and(|own| lease::may_hold(view, own, read.common.token)) {
+        if view.own.is_some_and(|local| lease::may_hold(view, local, read.common.token)) {
             self.request_lease(now, &mut read);
         }
         self.send_read(now, id, read);
@@ -208,7 +208,8 @@ impl Coordinator {
         while let Some((_, request, from)) =
             self.leases.expiries.first().copied().filter(|(at, ..)| *at <= now.at)
         {
-            let parked = self.leases.take(request, |it| it.from == from).expect("it is parked");
+            let parked =
+                self.leases.take(request, |it| it.from == from).expect("the reply is parked");
             probe!(self.waits_for(request, parked.holder), "a lease was waited out");
             self.unpark(now, &parked, parked.reply.kind);
             self.release(now, request);
@@ -238,7 +239,8 @@ impl Coordinator {
                     continue;
                 }
             };
-            let parked = self.leases.take(request, |it| it.from == from).expect("it is parked");
+            let parked =
+                self.leases.take(request, |it| it.from == from).expect("the reply is parked");
             self.unpark(now, &parked, kind);
             at = 0;
         }
@@ -247,7 +249,7 @@ impl Coordinator {
     /// Sends a record that another replica has accepted to a holder that has promised a higher
     /// ballot. Any change to the holder's record stops it from serving reads under its lease.
     fn repair_holder(&mut self, request: RequestId, at: usize) {
-        let parked = &mut self.leases.parked.get_mut(&request).expect("it is parked")[at];
+        let parked = &mut self.leases.parked.get_mut(&request).expect("the reply is parked")[at];
         if parked.repair.is_some() {
             return;
         }
@@ -309,7 +311,6 @@ impl Coordinator {
     }
 }
 
-/// Returns the time until a lease expires.
 pub(super) fn time_left(lease: Lease) -> Duration {
     Duration::from_millis(lease.left_ms.into())
 }

@@ -2,13 +2,13 @@
 //!
 //! ```text
 //!   inputs, each only after poll_output is drained (asserted):
-//!     a new operation, a reply, on_view, on_lost, handle_timeout, computed, on_log_read
+//!     begin, on_reply, on_view, on_lost, handle_timeout, on_computed, on_log_read
 //!
 //!   outputs:
 //!     Send                      a request to replicas, possibly including the local one
-//!     Compute -> computed       the driver computes the new record of a read-modify-write
-//!     Log                       an entry for the core's sync log
-//!     CatchUp -> on_log_read    the driver reads a slice of the sync log for a lagging peer
+//!     Compute -> on_computed    the driver computes the new record of a read-modify-write
+//!     AppendLog                 an entry for the core's sync log
+//!     ReadLog -> on_log_read    the driver reads a slice of the sync log for a lagging peer
 //!     Record, Done              the result of an operation; each has exactly one
 //! ```
 //!
@@ -20,7 +20,7 @@
 //!   are sent in order, and `pipelines` preserves that order when a write is retried.
 //! - In-flight operations are bounded by [`Config::op_count_max`] and [`Config::op_bytes_max`].
 //! - An operation is removed once it is decided. Late replies from its replicas are handled
-//!   separately: see [`Unconfirmed`] for writes and `settle` for reads.
+//!   separately: see [`Unconfirmed`] for writes and [`LateReads`] for reads.
 
 mod changes;
 mod clocks;
@@ -290,12 +290,16 @@ impl Coordinator {
     /// first.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let first = self.ops.due_at();
-        let late = self.unconfirmed.due_at();
-        let retry = self.retries.due_at();
-        let resume = self.catch_up.resume_at(|peer| self.is_reachable(peer));
-        let clocks = [self.clocks_due_at(), self.quiet_ends_at()];
-        [first, late, retry, resume, self.leases.due_at()].into_iter().chain(clocks).flatten().min()
+        let deadlines = [
+            self.ops.due_at(),
+            self.unconfirmed.due_at(),
+            self.retries.due_at(),
+            self.catch_up.resume_at(|peer| self.is_reachable(peer)),
+            self.leases.due_at(),
+            self.clocks_due_at(),
+            self.quiet_ends_at(),
+        ];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Starts a client's operation on one key.
@@ -367,7 +371,11 @@ impl Coordinator {
         }
     }
 
-    /// Returns the cluster's quorum rules.
+    /// Returns the view if this node is a member of a cluster.
+    fn member_view(&self) -> Option<&View> {
+        self.view.as_deref().filter(|view| view.own.is_some())
+    }
+
     fn rule(&self) -> Rule {
         let copies_min = self.view.as_ref().map_or(1, |view| view.topology.copies_min());
         Rule { quorums: self.config.quorums, copies_min }
@@ -381,18 +389,11 @@ impl Coordinator {
         token: Token,
         quorum_of: impl Fn(&ReplicaSet) -> Quorum,
     ) -> Option<(Targets, Quorum)> {
-        let Some(view) = self.view.as_ref().filter(|view| view.own.is_some()) else {
-            self.done(id, Outcome::NotApplied(Why::NoCluster));
-            return None;
-        };
-        let set = view.placement.set(token);
-        match reachable(view, set, quorum_of(set)) {
-            Ok(targets) => Some(targets),
-            Err(error) => {
-                self.done(id, Outcome::NotApplied(error));
-                None
-            }
-        }
+        let targets = self.member_view().ok_or(Why::NoCluster).and_then(|view| {
+            let set = view.placement.set(token);
+            reachable(view, set, quorum_of(set))
+        });
+        targets.inspect_err(|error| self.done(id, Outcome::NotApplied(*error))).ok()
     }
 
     fn is_reachable(&self, node: NodeId) -> bool {
@@ -402,12 +403,13 @@ impl Coordinator {
     /// Sends an operation or a round to the replicas that have not received it yet.
     fn send(&mut self, now: Now, id: OpId, mutation: Archive) {
         let entry = if self.rounds.contains_key(&id) { None } else { self.ops.get(id) };
-        let wants_lease = matches!(&entry, Some(OperationState::Read(it)) if matches!(it.lease_use, LeaseUse::Requesting { .. }));
+        let mut wants_lease = false;
         let (targets, attempt, kind) = match entry {
             Some(OperationState::Write(write)) => {
                 (&mut write.targets, write.attempt, PeerRequestKind::Write)
             }
             Some(OperationState::Read(read)) => {
+                wants_lease = matches!(read.lease_use, LeaseUse::Requesting { .. });
                 (&mut read.targets, read.attempt, PeerRequestKind::Read)
             }
             Some(_) => return,
@@ -421,7 +423,7 @@ impl Coordinator {
         match self.ops.get(id) {
             Some(OperationState::Write(write)) => write.targets = targets,
             Some(OperationState::Read(read)) => read.targets = targets,
-            _ => unreachable!("the operation is open"),
+            _ => unreachable!("the operation is in flight"),
         }
         if must_retry {
             self.retries.add(now.at + RETRY_DELAY, id);
@@ -438,13 +440,11 @@ impl Coordinator {
     ) {
         let mut to = SmallVec::new();
         for (node, status) in &mut targets.nodes {
-            let is_reachable = self.view.as_ref().is_some_and(|view| view.reachable.contains(node));
-            match status {
-                Status::Unsent | Status::RetryPending(_) if is_reachable => {
-                    *status = Status::Sent;
-                    to.push(*node);
-                }
-                _ => {}
+            if matches!(status, Status::Unsent | Status::RetryPending(_))
+                && self.is_reachable(*node)
+            {
+                *status = Status::Sent;
+                to.push(*node);
             }
         }
         if !to.is_empty() {
@@ -471,7 +471,6 @@ impl Coordinator {
         self.end_event();
     }
 
-    /// Routes a reply to its operation.
     fn route_reply(
         &mut self,
         now: Now,
@@ -537,7 +536,6 @@ impl Coordinator {
         self.end_event();
     }
 
-    /// Times out an operation.
     fn expire(&mut self, now: Now, id: OpId) {
         match self.ops.get(id) {
             Some(OperationState::Write(write)) => {
@@ -549,8 +547,7 @@ impl Coordinator {
                 self.on_read_progress(now, id, progress);
             }
             Some(OperationState::Waiting(common, _)) => {
-                let key = Rc::clone(&common.key);
-                if let Some((_, queue)) = self.keys.get_mut(&key) {
+                if let Some((_, queue)) = self.keys.get_mut(&common.key) {
                     queue.retain(|it| *it != id);
                 }
                 let error = if self.clocks.dequeue(id) {
@@ -581,17 +578,12 @@ impl Coordinator {
 
     fn assert_invariants(&self) {
         assert_eq!(self.rounds.len(), self.keys.len(), "a key has one round");
-        assert!(self.rounds.len() * 2 <= self.ops.count(), "a round has at least one operation");
-        assert!(
-            self.clocks.waiting_count() <= self.ops.count(),
-            "operations that wait for clocks are open"
-        );
-        assert!(self.reads.len() <= self.ops.count(), "each saved record belongs to an open read");
-        assert!(
-            self.ops.count() > 0 || self.account.bytes() == 0,
-            "an idle coordinator holds no bytes"
-        );
-        assert!(self.pipelines.count() <= self.ops.count(), "a pipeline has a write in flight");
+        let op_count = self.ops.count();
+        assert!(self.rounds.len() * 2 <= op_count, "a round has at least one operation");
+        assert!(self.clocks.waiting_count() <= op_count, "queued operations are in flight");
+        assert!(self.reads.len() <= op_count, "each saved record belongs to a read in flight");
+        assert!(op_count > 0 || self.account.bytes() == 0, "an idle coordinator holds no bytes");
+        assert!(self.pipelines.count() <= op_count, "a pipeline has a write in flight");
         assert!(self.next_sequence > 0);
         #[cfg(debug_assertions)]
         self.assert_rounds();
@@ -604,16 +596,16 @@ impl Coordinator {
             let round = self.rounds.get(id).expect("the round of a key is in flight");
             assert_eq!(*key, round.common.key);
             assert!(matches!(self.ops.get_ref(*id), Some(OperationState::Round)));
-            assert!(!round.ops.is_empty(), "a round without changes has ended");
-            let is_change =
-                |op: &OpId| matches!(self.ops.get_ref(*op), Some(OperationState::Change(..)));
-            assert!(round.ops.iter().all(is_change));
-            let waits =
-                |op: &OpId| matches!(self.ops.get_ref(*op), Some(OperationState::Waiting(..)));
-            assert!(queue.iter().all(waits));
+            assert!(!round.ops.is_empty(), "a round without operations is removed");
+            let state = |op: &OpId| self.ops.get_ref(*op);
+            assert!(
+                round.ops.iter().all(|op| matches!(state(op), Some(OperationState::Change(..))))
+            );
+            assert!(queue.iter().all(|op| matches!(state(op), Some(OperationState::Waiting(..)))));
         }
     }
 
+    /// Appends a write to the sync log and returns its sequence number.
     fn log(&mut self, mutation: Archive) -> u64 {
         let sequence = self.next_sequence;
         self.next_sequence += 1;
@@ -637,7 +629,7 @@ impl Coordinator {
     }
 }
 
-/// Returns the request ID for an attempt of an operation.
+/// Packs the operation ID (high 56 bits) and the attempt number (low 8 bits) into a request ID.
 const fn request_of(id: OpId, attempt: u8) -> u64 {
     id.0 << 8 | attempt as u64
 }
@@ -666,7 +658,7 @@ fn reachable(view: &View, set: &ReplicaSet, quorum: Quorum) -> Result<(Targets, 
     }
 }
 
-/// Maps a rejection to the replica's status.
+/// Rejections that a topology change causes are retried. All others are final.
 const fn status_of(reason: Reason) -> Status {
     match reason {
         Reason::Epoch | Reason::Frozen | Reason::NotMine => Status::RetryPending(reason),

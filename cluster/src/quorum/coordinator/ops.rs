@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 
-use super::super::op::{Common, OpId};
+use super::super::op::{Common, OpId, Targets};
 use super::super::read::QuorumRead;
 use super::super::write::QuorumWrite;
 use super::changes::ChangeKind;
@@ -36,6 +36,15 @@ pub(super) enum Waiting {
 }
 
 impl OperationState {
+    /// Returns the metadata and replicas of a quorum read or write.
+    pub(super) fn quorum_op(&self) -> Option<(&Common, &Targets)> {
+        match self {
+            Self::Write(write) => Some((&write.common, &write.targets)),
+            Self::Read(read) => Some((&read.common, &read.targets)),
+            _ => None,
+        }
+    }
+
     /// Returns the deadline, or `None` for a round, which completes with its operations.
     pub(super) fn deadline(&self) -> Option<Instant> {
         match self {
@@ -48,16 +57,15 @@ impl OperationState {
     }
 }
 
-/// All in-flight operations.
+/// A sliding window of operations, from the oldest in flight to the newest.
 pub(super) struct Ops {
     entries: VecDeque<Option<Box<OperationState>>>,
-    /// ID of the first entry.
     base: u64,
+    /// Number of occupied entries.
     count: usize,
 }
 
 impl Ops {
-    /// Creates an empty table whose first ID is `first`.
     pub(super) const fn new(first: u64) -> Self {
         Self { entries: VecDeque::new(), base: first, count: 0 }
     }
@@ -75,7 +83,6 @@ impl Ops {
         self.count += usize::from(previous.is_none());
     }
 
-    /// Removes and returns the entry for `id`.
     pub(super) fn take(&mut self, id: OpId) -> Option<OperationState> {
         let index = self.index(id)?;
         let entry = self.entries[index].take()?;
@@ -88,7 +95,6 @@ impl Ops {
         self.entries[index].as_deref_mut()
     }
 
-    /// Like [`Ops::get`], but returns a shared reference.
     pub(super) fn get_ref(&self, id: OpId) -> Option<&OperationState> {
         self.entries[self.index(id)?].as_deref()
     }
@@ -103,7 +109,6 @@ impl Ops {
         (self.base..self.base + self.entries.len() as u64).map(OpId)
     }
 
-    /// Returns the number of operations that have not completed.
     pub(super) const fn count(&self) -> usize {
         self.count
     }

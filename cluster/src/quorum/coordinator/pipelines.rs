@@ -49,15 +49,10 @@ impl Coordinator {
         // Under a steady stream of consensus rounds, a version is obsolete by the time it arrives.
         // From the second retry on, the version therefore leads the clock by the write's elapsed
         // time, so that the next round is ordered after it.
-        let elapsed = self
-            .config
-            .request_timeout
-            .saturating_sub(write.common.deadline.saturating_since(now.at));
-        let lead = if write.was_retried() {
-            elapsed.min(self.config.drift_max / 4)
-        } else {
-            Duration::ZERO
-        };
+        let remaining = write.common.deadline.saturating_since(now.at);
+        let elapsed = self.config.request_timeout.saturating_sub(remaining);
+        let lead_max = if write.was_retried() { self.config.drift_max / 4 } else { Duration::ZERO };
+        let lead = elapsed.min(lead_max);
         let physical = now.timestamp().after(lead);
         probe!(true, "write made again");
         probe!(ops.len() > 1, "pipeline retried");

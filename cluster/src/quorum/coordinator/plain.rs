@@ -43,7 +43,7 @@ impl Coordinator {
         {
             targets = Targets::only(own, view.placement.set(common.token));
         }
-        Some(QuorumRead::new(common, targets, quorum, level == Level::Linearizable))
+        Some(QuorumRead::new(common, targets, quorum))
     }
 
     #[inline]
@@ -167,8 +167,7 @@ impl Coordinator {
                 }
                 // A later write by this client must get a higher version. A timestamp too far ahead
                 // is ignored, because no replica would accept it.
-                let observed =
-                    mutation.map_or(Timestamp::ZERO, |mutation| mutation.version.timestamp);
+                let observed = mutation.map_or(Timestamp::ZERO, |it| it.version.timestamp);
                 let _ = self.clock.observe(observed, now.wall);
                 let rank = expiry::rank_of(mutation);
                 let record = mutation.filter(|_| read.needs_record(rank));
@@ -178,11 +177,10 @@ impl Coordinator {
             }
             ReplyKind::Refused { reason, .. } => {
                 let status = status_of(reason);
-                let progress = read.on_failure(from, status);
                 if matches!(status, Status::RetryPending(_)) {
                     self.retries.add(now.at + RETRY_DELAY, id);
                 }
-                progress
+                read.on_failure(from, status)
             }
             _ => return,
         };
@@ -201,16 +199,25 @@ impl Coordinator {
                 }
             }
             ReadProgress::Failed(error) => self.report(id, Outcome::NotApplied(error)),
-            ReadProgress::Disagreed => {
-                self.stats.long_reads += 1;
-                let Some(OperationState::Read(read)) = self.ops.take(id) else { return };
-                return self.queue_change(now, id, read.common, ChangeKind::Read);
-            }
+            ReadProgress::Disagreed => return self.escalate_read(now, id),
         }
-        let Some(OperationState::Read(read)) = self.ops.take(id) else {
-            unreachable!("the operation is a read")
-        };
+        let read = self.remove_read(id);
         self.settle_read(now, id, read);
+    }
+
+    /// Continues a linearizable read as a consensus round.
+    fn escalate_read(&mut self, now: Now, id: OpId) {
+        self.stats.long_reads += 1;
+        let read = self.remove_read(id);
+        self.queue_change(now, id, read.common, ChangeKind::Read);
+    }
+
+    #[inline]
+    fn remove_read(&mut self, id: OpId) -> QuorumRead {
+        match self.ops.take(id) {
+            Some(OperationState::Read(read)) => read,
+            _ => unreachable!("the operation is a read"),
+        }
     }
 
     /// Applies expiry to the record that a read found and reports it. Returns false if the read
@@ -223,11 +230,7 @@ impl Coordinator {
         match self.is_expired(now, record.as_ref()) {
             Err(error) => self.report(id, Outcome::NotApplied(error)),
             Ok(true) if level == Level::Linearizable => {
-                self.stats.long_reads += 1;
-                let Some(OperationState::Read(read)) = self.ops.take(id) else {
-                    unreachable!("the operation is a read")
-                };
-                self.queue_change(now, id, read.common, ChangeKind::Read);
+                self.escalate_read(now, id);
                 return false;
             }
             Ok(_) => {

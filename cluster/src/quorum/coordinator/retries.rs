@@ -32,7 +32,6 @@ impl Retries {
         assert_eq!(self.by_time.len(), self.by_op.len(), "an operation has one retry");
     }
 
-    /// Returns the time of the earliest retry.
     pub(super) fn due_at(&self) -> Option<Instant> {
         self.by_time.first().map(|(at, _)| *at)
     }

@@ -42,7 +42,7 @@ impl LateReads {
     }
 
     fn pop_first(&mut self) {
-        let (_, read) = self.reads.pop_first().expect("a decided read is kept");
+        let (_, read) = self.reads.pop_first().expect("the map is not empty");
         self.bytes -= read.record_bytes();
     }
 
@@ -92,7 +92,7 @@ impl Coordinator {
         }
     }
 
-    /// Handles a late reply to a decided write.
+    /// Handles a late reply to the write at `sequence`. Any failure schedules catch-up.
     pub(super) fn on_settled_reply(&mut self, now: Now, from: NodeId, reply: Reply, sequence: u64) {
         match reply.kind {
             ReplyKind::Written { .. } | ReplyKind::Accepted => return,
@@ -126,13 +126,8 @@ impl Coordinator {
                 let rank = expiry::rank_of(mutation);
                 let record = mutation.filter(|_| read.needs_record(rank));
                 let record = record.map(|record| Rc::new(mutation::encode(record)));
-                read.on_replica_record(ReplicaRecord {
-                    from,
-                    rank,
-                    is_in_order,
-                    record,
-                    charge: None,
-                })
+                let found = ReplicaRecord { from, rank, is_in_order, record, charge: None };
+                read.on_replica_record(found)
             }
             ReplyKind::Refused { reason, .. } => read.on_failure(from, status_of(reason)),
             _ => ReadProgress::Pending,
@@ -148,6 +143,7 @@ impl Coordinator {
     fn read_repair(&mut self, read: &mut QuorumRead) {
         let Some((mutation, to)) = read.take_stale() else { return };
         self.stats.repairs += to.len() as u64;
+        // Request ID 0 asks for no reply.
         let ask =
             PeerRequest { request: 0, epoch: read.targets.since(), kind: PeerRequestKind::Repair };
         self.outputs.push_back(CoordinatorOutput::Send { to, ask, mutation, brief: None });

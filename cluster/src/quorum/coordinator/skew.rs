@@ -50,11 +50,22 @@ struct PeerClock {
     /// The last reading, and how far it was ahead of this node's wall clock.
     remote: WallTime,
     difference_ms: i64,
-    /// The greatest lower bound in the current half of [`READING_TTL`] and in the previous half.
+    /// The greatest lower bound in the current window and in the previous one. A window lasts half
+    /// of [`READING_TTL`].
     lower: [Option<Offset>; 2],
     half_started_at: Instant,
-    /// The latest upper bound.
+    /// The latest upper bound, and when it was obtained.
     upper: Option<(Offset, Instant)>,
+}
+
+impl PeerClock {
+    fn is_recent(&self, now: Instant) -> bool {
+        now.saturating_since(self.half_started_at) <= READING_TTL
+    }
+
+    fn has_reached(&self, bound: Offset) -> bool {
+        self.lower.iter().flatten().any(|lower| *lower >= bound)
+    }
 }
 
 /// Bounds on the clocks of this node's peers.
@@ -88,10 +99,10 @@ impl Skew {
             half_started_at: now.at,
             upper: None,
         });
-        let halves = now.at.saturating_since(heard.half_started_at).as_nanos()
-            / (READING_TTL / 2).as_nanos();
-        if halves > 0 {
-            heard.lower = [None, heard.lower[0].filter(|_| halves == 1)];
+        let elapsed = now.at.saturating_since(heard.half_started_at);
+        let windows = elapsed.as_nanos() / (READING_TTL / 2).as_nanos();
+        if windows > 0 {
+            heard.lower = [None, heard.lower[0].filter(|_| windows == 1)];
             heard.half_started_at = now.at;
         }
         heard.lower[0] = heard.lower[0].max(Some(lower));
@@ -109,12 +120,10 @@ impl Skew {
         heard.upper = Some((offset(heard.remote, *sent_at), now));
     }
 
-    /// Returns true if the peer has ever replied to a request.
     pub(super) fn was_bounded(&self, node: NodeId) -> bool {
         self.heard.get(&node).is_some_and(|heard| heard.upper.is_some())
     }
 
-    /// Returns true if the peer has replied to a request within the last `time`.
     pub(super) fn is_bounded_since(&self, node: NodeId, now: Instant, time: Duration) -> bool {
         let upper = self.heard.get(&node).and_then(|heard| heard.upper);
         upper.is_some_and(|(_, at)| now.saturating_since(at) < time)
@@ -138,10 +147,7 @@ impl Skew {
     /// behind this node.
     pub(super) fn confirming_peer_count(&self, now: Now, drift_max: Duration) -> usize {
         let bound = offset(now.wall - drift_max, now.at);
-        let is_recent =
-            |heard: &&PeerClock| now.at.saturating_since(heard.half_started_at) <= READING_TTL;
-        let heard = self.heard.values().filter(is_recent);
-        heard.filter(|heard| heard.lower.iter().flatten().any(|lower| *lower >= bound)).count()
+        self.heard.values().filter(|it| it.is_recent(now.at) && it.has_reached(bound)).count()
     }
 
     /// Returns true if more than half of the recently sampled clocks are more than `drift_max`
@@ -150,12 +156,9 @@ impl Skew {
         let drift_bound = offset(now.wall + drift_max, now.at) + 1;
         let bound = drift_bound.max(offset(time - drift_max, now.at));
         let (mut count, mut ahead_count) = (0, 0);
-        for heard in self.heard.values() {
-            if now.at.saturating_since(heard.half_started_at) <= READING_TTL {
-                count += 1;
-                ahead_count +=
-                    usize::from(heard.lower.iter().flatten().any(|lower| *lower >= bound));
-            }
+        for heard in self.heard.values().filter(|it| it.is_recent(now.at)) {
+            count += 1;
+            ahead_count += usize::from(heard.has_reached(bound));
         }
         ahead_count * 2 > count
     }
@@ -168,11 +171,11 @@ impl Skew {
 }
 
 fn millis(time: WallTime) -> i64 {
-    i64::try_from(time.as_millis()).expect("48 bits")
+    i64::try_from(time.as_millis()).expect("a wall time has 48 bits")
 }
 
 fn offset(wall: WallTime, at: Instant) -> Offset {
-    millis(wall) - i64::try_from(at.as_nanos() / 1_000_000).expect("a quotient of 64 bits")
+    millis(wall) - i64::try_from(at.as_nanos() / 1_000_000).expect("milliseconds fit in an i64")
 }
 
 #[cfg(test)]
@@ -187,18 +190,11 @@ mod tests {
         Now::new(at, WallTime::from_millis(1_000_000_000 + at_ms + ahead_ms))
     }
 
-    /// Simulates a request and its reply with a one-way latency of `latency_ms`.
-    fn round_trip(
-        skew: &mut Skew,
-        peer: u16,
-        request: u64,
-        at_ms: u64,
-        latency_ms: u64,
-        ahead_ms: u64,
-    ) {
+    /// Simulates a request and its reply with a one-way latency of 1 ms.
+    fn round_trip(skew: &mut Skew, peer: u16, request: u64, at_ms: u64, ahead_ms: u64) {
         skew.mark(OpId(request), now(at_ms, 0).at);
-        let read_at = now(at_ms + 2 * latency_ms, ahead_ms);
-        skew.record_reading(read_at, NodeId(peer), now(at_ms + latency_ms, 0).wall);
+        let read_at = now(at_ms + 2, ahead_ms);
+        skew.record_reading(read_at, NodeId(peer), now(at_ms + 1, 0).wall);
         skew.record_reply(read_at.at, NodeId(peer), OpId(request));
     }
 
@@ -206,23 +202,22 @@ mod tests {
     fn majority_decides_that_clock_is_ahead() {
         let mut skew = Skew::default();
         assert!(!skew.is_ahead(now(0, 1_000), DRIFT_MAX), "no peer has reported its clock");
-        round_trip(&mut skew, 2, 1, 0, 1, 1_000);
+        round_trip(&mut skew, 2, 1, 0, 1_000);
         assert!(skew.is_ahead(now(10, 1_000), DRIFT_MAX));
-        assert!(!skew.is_ahead(now(10, 400), DRIFT_MAX), "it was set");
+        assert!(!skew.is_ahead(now(10, 400), DRIFT_MAX), "the clock was corrected");
         skew.mark(OpId(2), now(10, 0).at);
         skew.record_reading(now(12, 1_000), NodeId(3), now(11, 1_000).wall);
         skew.record_reply(now(12, 1_000).at, NodeId(3), OpId(2));
         assert!(!skew.is_ahead(now(20, 1_000), DRIFT_MAX), "one of two");
-        round_trip(&mut skew, 3, 3, 20, 1, 1_000);
+        round_trip(&mut skew, 3, 3, 20, 1_000);
         assert!(skew.is_ahead(now(30, 1_000), DRIFT_MAX));
-        assert!(!skew.is_ahead(now(11_000, 1_000), DRIFT_MAX), "that was long ago");
+        assert!(!skew.is_ahead(now(11_000, 1_000), DRIFT_MAX), "expired");
     }
 
-    /// A clock step is detected against earlier samples.
     #[test]
     fn clock_jump_shows_against_earlier_samples() {
         let mut skew = Skew::default();
-        round_trip(&mut skew, 2, 1, 0, 1, 0);
+        round_trip(&mut skew, 2, 1, 0, 0);
         assert!(!skew.is_ahead(now(5, 0), DRIFT_MAX));
         assert!(skew.is_ahead(now(5, 3_600_000), DRIFT_MAX));
         assert_eq!(skew.confirming_peer_count(now(5, 0), DRIFT_MAX), 1);
@@ -245,7 +240,7 @@ mod tests {
         assert!(!is_behind(&skew, 0), "two of four are not most");
         let mut close = Skew::default();
         close.record_reading(now(5, 0), NodeId(2), now(5, 500).wall);
-        assert!(!is_behind(&close, 0), "clocks may differ by that");
+        assert!(!is_behind(&close, 0), "within the allowed drift");
     }
 
     /// A long-delayed message does not make the local clock appear ahead.
@@ -261,15 +256,11 @@ mod tests {
             skew.record_reading(now(3_200, 0), NodeId(3), now(sent_at, 0).wall);
         }
         assert!(!skew.is_ahead(now(3_200, 0), DRIFT_MAX));
-        assert_eq!(
-            skew.confirming_peer_count(now(3_200, 0), DRIFT_MAX),
-            0,
-            "no peer confirms the clock either"
-        );
+        assert_eq!(skew.confirming_peer_count(now(3_200, 0), DRIFT_MAX), 0);
         skew.record_reading(now(3_201, 0), NodeId(2), now(3_200, 0).wall);
         skew.record_reading(now(3_300, 0), NodeId(2), now(1_000, 0).wall);
         assert_eq!(skew.confirming_peer_count(now(3_300, 0), DRIFT_MAX), 1, "the largest counts");
-        assert_eq!(skew.confirming_peer_count(now(30_000, 0), DRIFT_MAX), 0, "that was long ago");
+        assert_eq!(skew.confirming_peer_count(now(30_000, 0), DRIFT_MAX), 0, "expired");
     }
 
     /// A reply to a very old request does not produce an overly tight bound.
@@ -315,7 +306,7 @@ mod tests {
         }
         skew.record_reading(now(2 * half, 0), NodeId(2), now(2 * half, 0).wall);
         assert!(!is_behind(&skew, 2 * half));
-        // The peer sends nothing for two halves.
+        // The peer sends nothing for two windows.
         let mut skew = Skew::default();
         skew.record_reading(now(0, 0), NodeId(2), now(0, 9_000).wall);
         skew.record_reading(now(2 * half, 0), NodeId(2), now(2 * half, 0).wall);
@@ -340,8 +331,8 @@ mod tests {
         let mut skew = Skew::default();
         let time = Duration::from_millis(100);
         skew.record_reading(now(5, 0), NodeId(2), now(5, 0).wall);
-        assert!(!skew.was_bounded(NodeId(2)), "it has answered nothing");
-        round_trip(&mut skew, 2, 1, 8, 1, 0);
+        assert!(!skew.was_bounded(NodeId(2)), "the peer has not replied");
+        round_trip(&mut skew, 2, 1, 8, 0);
         assert!(skew.was_bounded(NodeId(2)) && !skew.was_bounded(NodeId(3)));
         assert!(skew.is_bounded_since(NodeId(2), now(109, 0).at, time));
         assert!(!skew.is_bounded_since(NodeId(2), now(110, 0).at, time));

@@ -32,19 +32,15 @@ impl Coordinator {
             self.clock.set_node(own);
         }
         if let Some(previous) = previous {
-            assert!(previous.epoch() <= view.epoch(), "a topology is followed by newer ones");
+            assert!(previous.epoch() <= view.epoch(), "epochs never decrease");
             if previous.epoch() != view.epoch() {
                 self.discard_lost_stores(now, &previous);
                 self.retarget_all(now);
             }
-            let lost: Vec<NodeId> =
-                previous.reachable.difference(&view.reachable).copied().collect();
-            for node in lost {
+            for &node in previous.reachable.difference(&view.reachable) {
                 self.discard_node(now, node);
             }
-            let returned: Vec<NodeId> =
-                view.reachable.difference(&previous.reachable).copied().collect();
-            for node in returned {
+            for &node in view.reachable.difference(&previous.reachable) {
                 self.find(now, node);
             }
         }
@@ -76,24 +72,21 @@ impl Coordinator {
     /// replicas or their stores have changed, or after a flush.
     fn retarget_all(&mut self, now: Now) {
         let Some(view) = self.view.clone() else { return };
-        let is_moved =
+        let is_stale =
             |common: &Common, targets: &Targets| targets.since() != view.since(common.token);
         for id in self.ops.ids() {
-            let moves = match self.ops.get(id) {
-                Some(OperationState::Write(write)) => is_moved(&write.common, &write.targets),
-                Some(OperationState::Read(read)) => is_moved(&read.common, &read.targets),
-                _ => false,
-            };
-            if moves {
+            let op = self.ops.get_ref(id).and_then(OperationState::quorum_op);
+            if op.is_some_and(|(common, targets)| is_stale(common, targets)) {
                 self.retarget_op(now, id);
             }
         }
-        let is_moved = |round: &Round| is_moved(&round.common, &round.targets);
-        let moved: Vec<OpId> =
-            self.rounds.iter().filter(|(_, it)| is_moved(it)).map(|(id, _)| *id).collect();
-        for id in moved {
+        for id in self.round_ids(|round| is_stale(&round.common, &round.targets)) {
             self.retarget_round(now, id);
         }
+    }
+
+    fn round_ids(&self, predicate: impl Fn(&Round) -> bool) -> Vec<OpId> {
+        self.rounds.iter().filter(|(_, round)| predicate(round)).map(|(id, _)| *id).collect()
     }
 
     /// Retargets a read or write to the current replicas of its key.
@@ -149,13 +142,12 @@ impl Coordinator {
 
     /// Retries an operation or a round.
     pub(super) fn retry(&mut self, now: Now, id: OpId) {
-        if self.rounds.contains_key(&id) {
-            self.retry_round(now, id);
-        } else if matches!(self.ops.get_ref(id), Some(OperationState::Write(write)) if write.is_contended())
-        {
-            self.retry_pipeline(now, id);
-        } else {
-            self.resend(now, id);
+        match self.ops.get_ref(id) {
+            _ if self.rounds.contains_key(&id) => self.retry_round(now, id),
+            Some(OperationState::Write(write)) if write.is_contended() => {
+                self.retry_pipeline(now, id);
+            }
+            _ => self.resend(now, id),
         }
     }
 
@@ -164,19 +156,13 @@ impl Coordinator {
     fn find(&mut self, now: Now, node: NodeId) {
         let is_unsent = |targets: &Targets| targets.status(node) == Some(Status::Unsent);
         for id in self.ops.ids() {
-            let must_send = match self.ops.get(id) {
-                Some(OperationState::Write(write)) => is_unsent(&write.targets),
-                Some(OperationState::Read(read)) => is_unsent(&read.targets),
-                _ => false,
-            };
-            if must_send {
+            let op = self.ops.get_ref(id).and_then(OperationState::quorum_op);
+            if op.is_some_and(|(_, targets)| is_unsent(targets)) {
                 self.resend(now, id);
             }
         }
         let is_in_flight = |it: &Round| matches!(it.phase, Phase::Preparing | Phase::Accepting);
-        let rounds = self.rounds.iter();
-        let rounds = rounds.filter(|(_, it)| is_in_flight(it) && is_unsent(&it.targets));
-        for id in rounds.map(|(id, _)| *id).collect::<Vec<OpId>>() {
+        for id in self.round_ids(|round| is_in_flight(round) && is_unsent(&round.targets)) {
             self.retry_round(now, id);
         }
     }
@@ -192,15 +178,11 @@ impl Coordinator {
         self.leases.discard_node(node);
         for id in self.ops.ids() {
             match self.ops.get(id) {
-                Some(OperationState::Write(write))
-                    if write.targets.status(node) == Some(Status::Sent) =>
-                {
+                Some(OperationState::Write(write)) if write.targets.awaits(node) => {
                     let progress = write.on_reply(node, Status::Lost, false);
                     self.on_write_progress(now, id, progress);
                 }
-                Some(OperationState::Read(read))
-                    if read.targets.status(node) == Some(Status::Sent) =>
-                {
+                Some(OperationState::Read(read)) if read.targets.awaits(node) => {
                     let progress = read.on_failure(node, Status::Lost);
                     self.on_read_progress(now, id, progress);
                 }

@@ -1,17 +1,14 @@
 //! Tests of a single replica as an acceptor: which requests it accepts or rejects, and which
 //! records it reports as accepted.
 
-use std::sync::Arc;
-
-use super::kit::{CONFIG, Store};
+use super::kit::Store;
 use super::script::record;
 use super::*;
 use crate::hlc::HybridClock;
 use crate::model::{Timestamp, Version};
 use crate::mutation::Mutation;
-use crate::time::WallTime;
 use crate::topology::tests::topology;
-use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, ReplyKind};
+use crate::wire::message::PeerRequest;
 
 const ACCEPTED: ReplyKind = ReplyKind::Accepted;
 const MERGED: ReplyKind = ReplyKind::Written { replaced: false };
@@ -25,9 +22,7 @@ struct Acceptor {
 
 impl Acceptor {
     fn new() -> Self {
-        let topology = topology(3, 3);
-        let placement = Arc::new(Placement::new(&topology));
-        let view = View::new(Arc::new(topology), placement, Some(NodeId(1)));
+        let view = view_of(topology(3, 3));
         let clock = HybridClock::new(NodeId(1), Timestamp(0), CONFIG.drift_max);
         Self { replica: Replica::new(Version::ZERO), store: Store::default(), clock, view }
     }
@@ -36,17 +31,10 @@ impl Acceptor {
         self.replica = Replica::new(self.store.promised);
     }
 
-    /// Sends the replica a request in the given epoch.
     fn ask_of(&mut self, epoch: u64, kind: PeerRequestKind, mutation: &Mutation<'_>) -> ReplyKind {
         let token = self.view.placement.token(mutation.key);
         let wall = WallTime::from_millis(10_000);
-        let context = Context {
-            started: WallTime::EPOCH,
-            view: &self.view,
-            replica_state: ReplicaState::Serving,
-            is_complete: &|_| false,
-            wall,
-        };
+        let context = replica_context(&self.view, ReplicaState::Serving, wall);
         let ask = PeerRequest { request: 1, epoch, kind };
         let (store, clock) = (&mut self.store, &mut self.clock);
         let response = self.replica.handle(store, clock, &context, ask, token, mutation);
@@ -79,46 +67,42 @@ fn promised(is_in_order: bool) -> ReplyKind {
 #[test]
 fn merge_below_a_promise_is_reported_unsure() {
     let mut acceptor = Acceptor::new();
-    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 5), ACCEPTED);
-    assert_eq!(acceptor.ask(PeerRequestKind::Read, 0), found(true));
-    assert_eq!(acceptor.ask(PeerRequestKind::Prepare, 9), promised(true));
-    assert_eq!(acceptor.ask(PeerRequestKind::Repair, 7), MERGED);
-    assert_eq!(acceptor.ask(PeerRequestKind::Read, 0), found(false));
-    assert_eq!(
-        acceptor.ask(PeerRequestKind::Prepare, 11),
-        promised(false),
-        "the first may still proceed"
-    );
-    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 11), ACCEPTED);
-    assert_eq!(acceptor.ask(PeerRequestKind::Read, 0), found(true));
+    assert_eq!(acceptor.ask(Accept, 5), ACCEPTED);
+    assert_eq!(acceptor.ask(Read, 0), found(true));
+    assert_eq!(acceptor.ask(Prepare, 9), promised(true));
+    assert_eq!(acceptor.ask(Repair, 7), MERGED);
+    assert_eq!(acceptor.ask(Read, 0), found(false));
+    assert_eq!(acceptor.ask(Prepare, 11), promised(false), "the first may still proceed");
+    assert_eq!(acceptor.ask(Accept, 11), ACCEPTED);
+    assert_eq!(acceptor.ask(Read, 0), found(true));
 }
 
 #[test]
 fn merge_below_a_promise_is_not_accepted() {
     let mut acceptor = Acceptor::new();
-    assert_eq!(acceptor.ask(PeerRequestKind::Prepare, 9), promised(true));
-    assert_eq!(acceptor.ask(PeerRequestKind::Repair, 7), MERGED);
+    assert_eq!(acceptor.ask(Prepare, 9), promised(true));
+    assert_eq!(acceptor.ask(Repair, 7), MERGED);
     // The promised proposer continues from an empty key.
-    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 7), preempted(9));
-    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 9), ACCEPTED);
-    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 9), ACCEPTED, "as often as it is asked");
+    assert_eq!(acceptor.ask(Accept, 7), preempted(9));
+    assert_eq!(acceptor.ask(Accept, 9), ACCEPTED);
+    assert_eq!(acceptor.ask(Accept, 9), ACCEPTED, "idempotent");
 }
 
 #[test]
 fn ballots_below_floor_are_never_accepted() {
     let mut acceptor = Acceptor::new();
-    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 5), ACCEPTED);
-    assert_eq!(acceptor.ask(PeerRequestKind::Prepare, 9), promised(true));
+    assert_eq!(acceptor.ask(Accept, 5), ACCEPTED);
+    assert_eq!(acceptor.ask(Prepare, 9), promised(true));
     acceptor.restart();
-    assert_eq!(acceptor.ask(PeerRequestKind::Read, 0), found(false), "a promise may be forgotten");
+    assert_eq!(acceptor.ask(Read, 0), found(false), "a promise may be forgotten");
     let bound = ReplyKind::Preempted { by: acceptor.store.promised.into() };
     for number in [5, 9] {
-        assert_eq!(acceptor.ask(PeerRequestKind::Accept, number), bound);
-        assert_eq!(acceptor.ask(PeerRequestKind::Write, number), bound);
+        assert_eq!(acceptor.ask(Accept, number), bound);
+        assert_eq!(acceptor.ask(Write, number), bound);
     }
     let through = acceptor.store.promised.timestamp.0;
-    assert_eq!(acceptor.ask(PeerRequestKind::Accept, through + 1), ACCEPTED);
-    assert_eq!(acceptor.ask(PeerRequestKind::Read, 0), found(true));
+    assert_eq!(acceptor.ask(Accept, through + 1), ACCEPTED);
+    assert_eq!(acceptor.ask(Read, 0), found(true));
 }
 
 /// The floor is the highest promise that was evicted.
@@ -126,22 +110,22 @@ fn ballots_below_floor_are_never_accepted() {
 fn ballot_equal_to_the_bound_is_preempted() {
     let mut acceptor = Acceptor::new();
     acceptor.replica = Replica::new(version(9));
-    for kind in [PeerRequestKind::Write, PeerRequestKind::Accept, PeerRequestKind::Prepare] {
+    for kind in [Write, Accept, Prepare] {
         assert_eq!(acceptor.ask(kind, 9), preempted(9), "{kind:?}");
     }
-    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 10), ACCEPTED);
+    assert_eq!(acceptor.ask(Accept, 10), ACCEPTED);
 }
 
 #[test]
 fn proposal_below_a_flush_is_not_accepted() {
     let mut acceptor = Acceptor::new();
     acceptor.store.floor = version(9);
-    for kind in [PeerRequestKind::Write, PeerRequestKind::Accept, PeerRequestKind::Prepare] {
+    for kind in [Write, Accept, Prepare] {
         for number in [8, 9] {
             assert_eq!(acceptor.ask(kind, number), preempted(9), "{kind:?}");
         }
     }
-    assert_eq!(acceptor.ask(PeerRequestKind::Accept, 10), ACCEPTED);
+    assert_eq!(acceptor.ask(Accept, 10), ACCEPTED);
 }
 
 #[test]
@@ -149,14 +133,7 @@ fn another_epoch_is_not_served() {
     let mut acceptor = Acceptor::new();
     let epoch = acceptor.view.epoch();
     let refused = ReplyKind::Refused { epoch, reason: Reason::Epoch };
-    let kinds = [
-        PeerRequestKind::Read,
-        PeerRequestKind::Write,
-        PeerRequestKind::Prepare,
-        PeerRequestKind::Accept,
-        PeerRequestKind::Repair,
-    ];
-    for kind in kinds {
+    for kind in [Read, Write, Prepare, Accept, Repair] {
         for other in [epoch - 1, epoch + 1] {
             let record = record(b"k", b"v", 5);
             assert_eq!(acceptor.ask_of(other, kind, &record), refused, "{kind:?}");

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use super::kit::{CONFIG, Cluster, Node, OpResult, is_acknowledged, text, value};
+use super::kit::{Cluster, Node, value};
 use super::*;
 use crate::model::{Timestamp, Version};
-use crate::mutation::{self, Draft, Mutation};
+use crate::mutation::{self, Mutation};
 use crate::time::Instant;
 use crate::topology::tests::topology;
-use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, ReplyKind};
+use crate::wire::message::PeerRequest;
 
 /// A write on one node is readable from every other node.
 #[test]
@@ -51,13 +51,13 @@ fn missing_quorum_fails_without_sending() {
     assert!(is_acknowledged(&cluster.write(1, b"k", b"one", Level::Quorum)));
     let too_few = Why::TooFew { reachable: 2, needed: 3 };
     let all = cluster.write(1, b"k", b"two", Level::All);
-    assert_eq!(all, OpResult::Done(Outcome::NotApplied(too_few)));
+    assert_eq!(all, not_applied(too_few));
     cluster.set_down(3, true);
     for level in [Level::Quorum, Level::Linearizable] {
         let too_few = Why::TooFew { reachable: 1, needed: 2 };
         let end = cluster.write(1, b"k", b"three", level);
-        assert_eq!(end, OpResult::Done(Outcome::NotApplied(too_few)));
-        assert_eq!(cluster.read(1, b"k", level), OpResult::Done(Outcome::NotApplied(too_few)));
+        assert_eq!(end, not_applied(too_few));
+        assert_eq!(cluster.read(1, b"k", level), not_applied(too_few));
     }
     assert_eq!(cluster.read(1, b"k", Level::One), text("one"));
 }
@@ -121,24 +121,18 @@ fn abandoned_promise_does_not_block_repair() {
     assert!(version < promised);
     let newer = Mutation { value: Some(b"7"), version, ..found };
     let newer = mutation::encode(&newer);
-    let topology = cluster.nodes[&NodeId(3)].coordinator.view().unwrap().clone();
-    let context = Context {
-        started: crate::WallTime::EPOCH,
-        view: &topology,
-        replica_state: ReplicaState::Serving,
-        is_complete: &|_| false,
-        wall: cluster.wall(),
-    };
+    let view = cluster.nodes[&NodeId(3)].coordinator.view().unwrap().clone();
+    let context = replica_context(&view, ReplicaState::Serving, cluster.wall());
     let Node { coordinator, replica, store, .. } = cluster.nodes.get_mut(&NodeId(3)).unwrap();
-    let mut ask = |kind| {
-        let (mutation, epoch) = (mutation::access(&newer).unwrap(), topology.epoch());
-        let (clock, ask) = (coordinator.clock_mut(), PeerRequest { request: 5, epoch, kind });
-        let token = topology.placement.token(mutation.key);
-        let response = replica.handle(store, clock, &context, ask, token, &mutation).unwrap();
+    let mut send = |kind| {
+        let mutation = mutation::access(&newer).unwrap();
+        let request = PeerRequest { request: 5, epoch: view.epoch(), kind };
+        let (clock, token) = (coordinator.clock_mut(), view.placement.token(mutation.key));
+        let response = replica.handle(store, clock, &context, request, token, &mutation).unwrap();
         response.reply.unwrap().kind
     };
-    assert_eq!(ask(PeerRequestKind::Repair), ReplyKind::Written { replaced: false });
-    assert_eq!(ask(PeerRequestKind::Read), ReplyKind::Found { is_in_order: false });
+    assert_eq!(send(Repair), WRITTEN);
+    assert_eq!(send(Read), ReplyKind::Found { is_in_order: false });
     cluster.down.clear();
     assert_eq!(cluster.read(1, b"n", Level::Linearizable), text("7"));
     assert_eq!(cluster.read(1, b"n", Level::Linearizable), text("7"));
@@ -170,9 +164,7 @@ fn unapplied_write_never_spreads() {
 
 #[test]
 fn first_reachable_replica_is_the_preferred_proposer() {
-    let topology = Arc::new(topology(3, 3));
-    let placement = Arc::new(Placement::new(&topology));
-    let mut view = View::new(topology, placement, Some(NodeId(1)));
+    let mut view = view_of(topology(3, 3));
     let token = Token::MIN;
     let order = view.placement.replicas(token).to_vec();
     assert_eq!(view.preferred(token), Some(order[0]));
@@ -181,7 +173,7 @@ fn first_reachable_replica_is_the_preferred_proposer() {
     view.reachable.remove(&order[1]);
     assert_eq!(view.preferred(token), Some(order[2]));
     view.suspected.extend(&order);
-    assert_eq!(view.preferred(token), Some(order[0]), "one of them is to do it");
+    assert_eq!(view.preferred(token), Some(order[0]), "all are suspected");
     view.reachable.clear();
     assert_eq!(view.preferred(token), None);
 }
@@ -194,7 +186,7 @@ fn write_below_promise_is_retried_above_it() {
     for _ in 0..3 {
         cluster.deliver_one();
     }
-    let write = OperationKind::Write(Draft::new(b"k", Some(b"7"), None));
+    let write = write_op(b"k", b"7");
     let write = cluster.begin(2, b"k", Level::All, write);
     cluster.run();
     assert!(is_acknowledged(&cluster.results[&change]));
@@ -214,11 +206,8 @@ fn change_starts_at_once_and_successors_wait() {
     cluster.run();
     assert!(ops.iter().all(|op| is_acknowledged(&cluster.results[op])));
     assert_eq!(cluster.results[&read], text("3"));
-    assert_eq!(
-        cluster.nodes[&NodeId(1)].coordinator.stats().rounds,
-        2,
-        "two waited and shared one"
-    );
+    let stats = cluster.nodes[&NodeId(1)].coordinator.stats();
+    assert_eq!(stats.rounds, 2, "the queued operations share a round");
 }
 
 #[test]
@@ -228,10 +217,13 @@ fn node_with_fast_clock_rejects_writes() {
     assert_eq!(cluster.read(1, b"k", Level::All), OpResult::Value(None));
     for level in [Level::One, Level::Quorum, Level::Linearizable] {
         let end = cluster.write(1, b"k", b"one", level);
-        assert_eq!(end, OpResult::Done(Outcome::NotApplied(Why::ClockAhead)));
+        assert_eq!(end, not_applied(Why::ClockAhead));
     }
     cluster.ahead_ms.clear();
-    assert!(is_acknowledged(&cluster.write(1, b"k", b"one", Level::One)), "it was set right");
+    assert!(
+        is_acknowledged(&cluster.write(1, b"k", b"one", Level::One)),
+        "the clock was corrected"
+    );
 }
 
 /// A paused node does not mistake delayed frames for evidence that its clock is ahead.
@@ -298,5 +290,5 @@ fn timed_out_change_stays_in_its_round() {
     assert!(!cluster.results.contains_key(&late));
     cluster.is_frozen = false;
     assert!(is_acknowledged(&cluster.end(late)));
-    assert_eq!(cluster.read(2, b"n", Level::Linearizable), text("3"), "it was made after all");
+    assert_eq!(cluster.read(2, b"n", Level::Linearizable), text("3"), "all three were applied");
 }

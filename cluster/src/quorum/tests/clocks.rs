@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use super::kit::{CONFIG, OpResult};
 use super::script::Script;
 use super::*;
-use crate::model::{NodeId, Timestamp};
-use crate::mutation::{self, Draft};
-use crate::time::WallTime;
+use crate::model::Timestamp;
 use crate::topology::Change;
-use crate::wire::message::{PeerRequestKind, ReplyKind};
+
+fn clock_error(script: &Script) -> Option<Why> {
+    script.coordinator.clock_error(script.now())
+}
 
 fn put() -> OperationKind {
-    OperationKind::Write(Draft::new(b"k", Some(b"v"), None))
+    write_op(b"k", b"v")
 }
 
 /// Returns the clock requests sent since the last call, as node and request ID.
@@ -24,21 +24,17 @@ fn clocks_asked(script: &mut Script) -> Vec<(NodeId, u64)> {
 fn versions_wait_for_a_majority_of_clocks() {
     let mut script = Script::of_silent_clocks(5);
     let asked = clocks_asked(&mut script);
-    assert_eq!(asked.len(), 4, "it asks as soon as it knows whom");
+    assert_eq!(asked.len(), 4, "the first view triggers the queries");
     let write = script.begin(b"k", Level::Quorum, put());
     let change = script.begin(b"k", Level::Linearizable, OperationKind::Change);
     let read = script.begin(b"k", Level::Quorum, OperationKind::Read);
-    assert!(script.asked.is_empty(), "what comes behind a write keeps its order");
+    assert!(script.asked.is_empty(), "later operations queue behind the write");
     let wall = script.now().wall;
     script.reply_clock(asked[0].0, asked[0].1, wall);
     assert!(script.asked.is_empty(), "two of five");
     script.reply_clock(asked[1].0, asked[1].1, wall);
-    let kinds: Vec<PeerRequestKind> = script.asked.iter().map(|(_, ask, _)| ask.kind).collect();
-    assert_eq!(
-        kinds,
-        [PeerRequestKind::Write, PeerRequestKind::Prepare],
-        "the read waits behind the change"
-    );
+    let kinds: Vec<_> = script.asked.iter().map(|sent| sent.kind).collect();
+    assert_eq!(kinds, [Write, Prepare], "the read waits behind the change");
     assert!([write, change, read].iter().all(|op| !script.results.contains_key(op)));
 }
 
@@ -51,13 +47,13 @@ fn timeout_waiting_for_clocks_is_not_applied() {
     ];
     script.run_for(CONFIG.request_timeout * 2);
     for op in ops {
-        assert_eq!(script.results[&op], OpResult::Done(Outcome::NotApplied(Why::ClocksUnheard)));
+        assert_eq!(script.results[&op], not_applied(Why::ClocksUnheard));
     }
     assert!(script.asked.is_empty());
-    assert!(clocks_asked(&mut script).len() > 10, "it asks again and again");
+    assert!(clocks_asked(&mut script).len() > 10, "the queries are retried");
     // A read needs no version.
     script.begin(b"k", Level::Quorum, OperationKind::Read);
-    assert_eq!(script.last().1.kind, PeerRequestKind::Read);
+    assert_eq!(script.last().kind, Read);
 }
 
 /// The clock was set wrong while the node was down. No replica may see a version from it.
@@ -70,7 +66,7 @@ fn clock_ahead_from_start_gives_no_version() {
         let wall = script.now().wall - ahead;
         script.reply_clock(node, request, wall);
     }
-    assert_eq!(script.results[&write], OpResult::Done(Outcome::NotApplied(Why::ClockAhead)));
+    assert_eq!(script.results[&write], not_applied(Why::ClockAhead));
     let read = script.begin(b"k", Level::One, OperationKind::Read);
     script.reply(1, ReplyKind::Found { is_in_order: true }, None);
     assert_eq!(script.results[&read], OpResult::Value(None));
@@ -83,7 +79,7 @@ fn clocks_are_resampled_when_idle() {
     let mut script = Script::new(3);
     script.clocks_are_silent = true;
     script.run_for(Duration::from_secs(4));
-    assert_eq!(clocks_asked(&mut script), [], "they were heard of late");
+    assert_eq!(clocks_asked(&mut script), [], "the samples are fresh");
     script.run_for(Duration::from_secs(2));
     let asked = clocks_asked(&mut script);
     assert_eq!(asked.len(), 2);
@@ -94,7 +90,7 @@ fn clocks_are_resampled_when_idle() {
         script.reply_clock(node, request, wall);
     }
     let write = script.begin(b"k", Level::Quorum, put());
-    assert_eq!(script.results[&write], OpResult::Done(Outcome::NotApplied(Why::ClockAhead)));
+    assert_eq!(script.results[&write], not_applied(Why::ClockAhead));
 }
 
 /// Versions that are too far ahead of the clock are not issued.
@@ -105,7 +101,7 @@ fn versions_far_ahead_are_withheld() {
     script.coordinator.clock_mut().pass(Timestamp::from_wall(far));
     for (level, work) in [(Level::One, put()), (Level::Linearizable, OperationKind::Change)] {
         let op = script.begin(b"k", level, work);
-        assert_eq!(script.results[&op], OpResult::Done(Outcome::NotApplied(Why::VersionsAhead)));
+        assert_eq!(script.results[&op], not_applied(Why::VersionsAhead));
     }
     assert!(script.asked.is_empty());
 }
@@ -114,9 +110,8 @@ fn versions_far_ahead_are_withheld() {
 fn single_node_skips_the_clock_check() {
     let mut script = Script::of_silent_clocks(1);
     script.begin(b"k", Level::One, put());
-    let (to, ask, archive) = script.last();
-    assert_eq!((&to[..], ask.kind), (&[NodeId(1)][..], PeerRequestKind::Write));
-    let version = mutation::access(archive).unwrap().version;
+    script.assert_sent(Write, &[1]);
+    let version = script.last().record().version;
     assert!(version.timestamp >= Timestamp::from_wall(WallTime::from_millis(1_000_000)));
 }
 
@@ -127,18 +122,17 @@ fn versions_are_not_reused_after_restart() {
     let mut script = Script::of_past(3, Timestamp(1));
     let given_before = script.now().wall + CONFIG.drift_max + CONFIG.drift_max;
     let early = script.begin(b"k", Level::Quorum, put());
-    let unheard = OpResult::Done(Outcome::NotApplied(Why::ClocksUnheard));
+    let unheard = not_applied(Why::ClocksUnheard);
     assert_eq!(script.results[&early], unheard, "it would wait beyond its deadline");
     script.run_for(Duration::from_millis(100));
     let write = script.begin(b"k", Level::Quorum, put());
     let read = script.begin(b"k", Level::Quorum, OperationKind::Read);
     assert!(script.asked.is_empty());
     script.run_for(CONFIG.drift_max * 2 - Duration::from_millis(100));
-    let (_, ask, archive) = &script.asked[0];
-    assert_eq!(ask.kind, PeerRequestKind::Write);
-    let version = mutation::access(archive).unwrap().version;
+    assert_eq!(script.asked[0].kind, Write);
+    let version = script.asked[0].record().version;
     assert!(version.timestamp >= Timestamp::from_wall(given_before), "{version:?}");
-    assert_eq!(script.asked[1].1.kind, PeerRequestKind::Read);
+    assert_eq!(script.asked[1].kind, Read);
     assert!([write, read].iter().all(|op| !script.results.contains_key(op)));
 }
 
@@ -150,7 +144,7 @@ fn slow_clock_issues_no_version() {
         let wall = script.now().wall + CONFIG.drift_max * 2;
         script.reply_clock(node, request, wall);
     }
-    assert_eq!(script.results[&write], OpResult::Done(Outcome::NotApplied(Why::ClockBehind)));
+    assert_eq!(script.results[&write], not_applied(Why::ClockBehind));
 }
 
 /// Only the members that have not replied to a clock request are retried, after a short delay.
@@ -164,7 +158,7 @@ fn only_unheard_clocks_are_asked_again() {
     assert_eq!(clocks_asked(&mut script), []);
     script.run_for(Duration::from_millis(1));
     let again = clocks_asked(&mut script);
-    assert_eq!(again.len(), 3, "not of itself, and not of the one that has shown it");
+    assert_eq!(again.len(), 3, "only peers that have not replied");
     assert!(again.iter().all(|(node, _)| *node != first && *node != NodeId(1)));
     script.run_for(Duration::from_secs(1));
     assert_eq!(clocks_asked(&mut script).len(), 3 * 5, "every 200 ms");
@@ -172,7 +166,6 @@ fn only_unheard_clocks_are_asked_again() {
 
 #[test]
 fn clock_problem_is_reported() {
-    let clock_error = |script: &Script| script.coordinator.clock_error(script.now());
     let mut script = Script::of_silent_clocks(3);
     assert_eq!(clock_error(&script), Some(Why::ClocksUnheard));
     let (node, request) = clocks_asked(&mut script)[0];
@@ -181,11 +174,7 @@ fn clock_problem_is_reported() {
     assert_eq!(clock_error(&script), None);
 
     let mut again = Script::of_past(3, Timestamp(1));
-    assert_eq!(
-        clock_error(&again),
-        Some(Why::ClocksUnheard),
-        "the run before may have given out more"
-    );
+    assert_eq!(clock_error(&again), Some(Why::ClocksUnheard), "in the quiet period");
     again.run_for(CONFIG.drift_max * 2 - Duration::from_millis(1));
     assert_eq!(clock_error(&again), Some(Why::ClocksUnheard));
     again.run_for(Duration::from_millis(1));
@@ -194,7 +183,6 @@ fn clock_problem_is_reported() {
 
 #[test]
 fn versions_may_lead_by_the_allowed_drift() {
-    let clock_error = |script: &Script| script.coordinator.clock_error(script.now());
     let mut script = Script::new(3);
     let far = script.now().wall + CONFIG.drift_max;
     script.coordinator.clock_mut().pass(Timestamp::from_wall(far));
@@ -214,8 +202,8 @@ fn removed_members_clock_is_not_awaited() {
     assert!(script.asked.is_empty(), "two of four");
     let topology = script.coordinator.view().unwrap().topology.clone();
     let fourth = Change::Remove(topology.members[3].id);
-    script.view(topology.after(&fourth).unwrap().unwrap());
-    assert_eq!(script.last().1.kind, PeerRequestKind::Write, "two of three");
+    script.view(topology.with(&fourth));
+    assert_eq!(script.last().kind, Write, "two of three");
     assert!(!script.results.contains_key(&write));
 }
 
@@ -226,7 +214,6 @@ fn restart_with_empty_stores_is_quiet_too() {
     let mut script = Script::empty();
     script.coordinator.on_view(script.now(), View { has_restarted: true, ..view });
     script.drain();
-    let clock_error = |script: &Script| script.coordinator.clock_error(script.now());
     assert_eq!(clock_error(&script), Some(Why::ClocksUnheard));
     script.run_for(CONFIG.drift_max * 2);
     assert_eq!(clock_error(&script), None);

@@ -1,13 +1,10 @@
 //! Tests of in-flight operations whose key migrates to other replicas.
 
-use super::kit::{OpResult, is_acknowledged, text};
-use super::script::{Script, found, promised, proposed, record};
+use super::script::{Script, found, promised, record};
 use super::*;
-use crate::mutation::Draft;
 use crate::token::Slot;
+use crate::topology::Change;
 use crate::topology::tests::{member, topology};
-use crate::topology::{Change, Topology};
-use crate::wire::message::{PeerRequestKind, Reason, ReplyKind};
 
 /// Returns a topology with a fourth node, and a key for which that node replaces node 2.
 fn joined() -> (Topology, Vec<u8>) {
@@ -26,7 +23,7 @@ fn readdressed() -> Topology {
     let before = topology(3, 3);
     let mut moved = member(3);
     moved.address.set_port(9_999);
-    before.after(&Change::Join(moved)).unwrap().unwrap()
+    before.with(&Change::Join(moved))
 }
 
 #[test]
@@ -35,24 +32,20 @@ fn promises_of_former_replicas_are_ignored() {
     let mut script = Script::new(3);
     let op = script.begin(&key, Level::Linearizable, OperationKind::Change);
     script.reply(1, promised(), None);
-    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
-    let before = proposed(&script.last().2).version;
+    assert_eq!(script.last().kind, Prepare);
+    let before = script.last().record().version;
     script.view(after);
-    let (to, ask, ballot) = script.last().clone();
-    assert_eq!(ask.kind, PeerRequestKind::Prepare, "it begins anew");
-    assert!(to.contains(&NodeId(4)) && !to.contains(&NodeId(2)));
-    assert!(proposed(&ballot).version > before);
+    let sent = script.last();
+    assert_eq!(sent.kind, Prepare, "the round restarts");
+    assert!(sent.to.contains(&NodeId(4)) && !sent.to.contains(&NodeId(2)));
+    assert!(sent.record().version > before);
     // A promise from a former replica does not count, whether it arrives early or late.
     script.reply(2, promised(), None);
     script.reply(1, promised(), None);
-    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
+    assert_eq!(script.last().kind, Prepare);
     script.reply(4, promised(), Some(&record(&key, b"x", 5)));
-    assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
-    assert_eq!(
-        proposed(&script.last().2).value,
-        Some(&b"xa"[..]),
-        "made of what the new ones have"
-    );
+    assert_eq!(script.last().kind, Accept);
+    assert_eq!(script.last().record().value, Some(&b"xa"[..]), "based on the new replica");
     script.reply(4, ReplyKind::Accepted, None);
     script.reply(1, ReplyKind::Accepted, None);
     assert!(is_acknowledged(&script.results[&op]));
@@ -64,13 +57,12 @@ fn accept_before_migration_is_uncertain() {
     let mut script = Script::new(3);
     let op = script.begin(&key, Level::Linearizable, OperationKind::Change);
     let base = record(&key, b"x", 5);
-    script.reply(1, promised(), Some(&base));
-    script.reply(2, promised(), Some(&base));
-    assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
+    script.reply_majority(promised(), Some(&base));
+    assert_eq!(script.last().kind, Accept);
     // One replica accepts the proposal and then leaves the replica set.
     script.reply(2, ReplyKind::Accepted, None);
     script.view(after);
-    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
+    assert_eq!(script.last().kind, Prepare);
     // Another write has intervened, possibly based on this one.
     let other = record(&key, b"y", 70_000_000_000);
     script.reply(4, promised(), Some(&other));
@@ -84,12 +76,12 @@ fn unrelated_topology_change_leaves_the_round_alone() {
     let mut script = Script::new(3);
     let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
     script.reply(1, promised(), None);
-    let request = script.last().1.request;
+    let request = script.last().id;
     script.refuse(3, Reason::Epoch);
     script.view(readdressed());
-    assert_eq!(script.last().1.request, request);
-    script.run_until_sent(PeerRequestKind::Prepare);
-    assert_eq!(script.last().1.request, request, "the request continues");
+    assert_eq!(script.last().id, request);
+    script.run_until_sent(Prepare);
+    assert_eq!(script.last().id, request, "the request continues");
     script.reply(3, promised(), None);
     script.reply(1, ReplyKind::Accepted, None);
     script.reply(3, ReplyKind::Accepted, None);
@@ -101,13 +93,13 @@ fn unrelated_topology_change_leaves_the_round_alone() {
 fn replica_change_restarts_the_round() {
     let mut script = Script::new(3);
     script.begin(b"k", Level::Linearizable, OperationKind::Change);
-    let request = script.last().1.request;
+    let request = script.last().id;
     let mut later = readdressed();
     later.epoch += 1;
     later.slots.iter_mut().for_each(|run| run.since = later.epoch);
     script.view(later);
-    assert_ne!(script.last().1.request, request);
-    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
+    assert_ne!(script.last().id, request);
+    assert_eq!(script.last().kind, Prepare);
 }
 
 /// Acknowledgements from former replicas no longer count, but still make a failure's outcome
@@ -116,12 +108,12 @@ fn replica_change_restarts_the_round() {
 fn former_replicas_writes_are_remembered_not_counted() {
     let (after, key) = joined();
     let mut script = Script::new(3);
-    let work = OperationKind::Write(Draft::new(&key, Some(b"v"), None));
+    let work = write_op(&key, b"v");
     let op = script.begin(&key, Level::Quorum, work.clone());
     let written = ReplyKind::Written { replaced: false };
     script.reply(2, written, None);
     script.view(after.clone());
-    assert_eq!(script.last().0, [1, 4, 3].map(NodeId), "all present replicas are asked");
+    assert_eq!(script.last().to, [1, 4, 3].map(NodeId), "all present replicas are asked");
     script.reply(1, written, None);
     assert!(!script.results.contains_key(&op), "one of the two is no replica any more");
     script.reply(4, written, None);
@@ -148,7 +140,7 @@ fn former_replicas_answers_do_not_count() {
     script.reply(2, found(), Some(&old));
     script.reply(1, found(), Some(&old));
     script.view(after);
-    assert_eq!(script.last().0.len(), 3, "all are asked again");
+    assert_eq!(script.last().to.len(), 3, "all are asked again");
     script.reply(2, found(), Some(&record(&key, b"unseen", 9)));
     script.reply(1, found(), Some(&old));
     script.reply(3, found(), Some(&old));

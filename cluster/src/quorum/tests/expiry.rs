@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use super::kit::{Cluster, OpResult, is_acknowledged, text};
+use super::kit::Cluster;
 use super::*;
 use crate::model::Version;
-use crate::mutation::{self, Draft, Mutation};
-use crate::time::WallTime;
+use crate::mutation::{self, Mutation};
 
 /// Returns the key's record on each node: its version and whether it has a value.
 fn replica_versions(cluster: &Cluster, key: &[u8]) -> Vec<Option<(Version, bool)>> {
@@ -31,6 +30,12 @@ fn read(cluster: &mut Cluster, at: u16, level: Level) -> OpResult {
     let op = cluster.begin(at, b"k", level, OperationKind::Read);
     cluster.run_briefly();
     cluster.results[&op].clone()
+}
+
+fn free_value(store: &mut kit::Store) {
+    let record = mutation::access(&store.records[&b"k"[..]]).unwrap();
+    let freed = mutation::encode(&Mutation { value: None, ..record });
+    store.records.insert(b"k".to_vec(), freed);
 }
 
 /// Once a linearizable read has seen a key as expired, it stays expired for nodes with slower
@@ -83,7 +88,7 @@ fn wrong_clock_expires_no_key_linearizably() {
     cluster.down.clear();
     for level in [Level::Linearizable, Level::Quorum] {
         let end = read(&mut cluster, 1, level);
-        assert_eq!(end, OpResult::Done(Outcome::NotApplied(Why::ClockAhead)), "{level:?}");
+        assert_eq!(end, not_applied(Why::ClockAhead), "{level:?}");
     }
     assert_eq!(read(&mut cluster, 3, Level::Linearizable), text("1"));
     for copy in cluster.nodes.values().map(|it| &it.store.records[&b"k"[..]]) {
@@ -127,10 +132,7 @@ fn value_beats_absence_at_equal_versions() {
         let mut cluster = Cluster::new(3);
         let expires_at = write(&mut cluster, 1, Duration::from_secs(60), Level::All);
         // Simulate a replica with a very fast clock that has freed the value.
-        let store = &mut cluster.nodes.get_mut(&NodeId(freed)).unwrap().store;
-        let ended = mutation::access(&store.records[&b"k"[..]]).unwrap();
-        let ended = mutation::encode(&Mutation { value: None, ..ended });
-        store.records.insert(b"k".to_vec(), ended);
+        free_value(&mut cluster.nodes.get_mut(&NodeId(freed)).unwrap().store);
         assert_eq!(read(&mut cluster, 1, level), text("1"), "freed at {freed}");
         let copy = &cluster.nodes[&NodeId(freed)].store.records[&b"k"[..]];
         assert_eq!(mutation::access(copy).unwrap().expires_at, Some(expires_at));
@@ -141,16 +143,12 @@ fn value_beats_absence_at_equal_versions() {
 fn freed_value_counts_as_expired() {
     let mut cluster = Cluster::new(3);
     write(&mut cluster, 1, Duration::from_secs(60), Level::All);
-    for node in cluster.nodes.values_mut() {
-        let ended = mutation::access(&node.store.records[&b"k"[..]]).unwrap();
-        let ended = mutation::encode(&Mutation { value: None, ..ended });
-        node.store.records.insert(b"k".to_vec(), ended);
-    }
+    cluster.nodes.values_mut().for_each(|node| free_value(&mut node.store));
     assert_eq!(read(&mut cluster, 1, Level::Quorum), OpResult::Value(None));
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), OpResult::Value(None));
     let chosen = replica_versions(&cluster, b"k");
     assert_eq!(read(&mut cluster, 3, Level::Linearizable), OpResult::Value(None));
-    assert_eq!(replica_versions(&cluster, b"k"), chosen, "it ends once");
+    assert_eq!(replica_versions(&cluster, b"k"), chosen, "already decided");
 }
 
 /// A read-modify-write that leaves an expired key unchanged still deletes it for all clients.
@@ -181,8 +179,7 @@ fn expired_values_are_freed_after_clocks_agree() {
     assert_eq!(read(&mut cluster, 1, Level::All), OpResult::Value(None));
     assert_eq!(read(&mut cluster, 3, Level::All), OpResult::Value(None));
     assert_eq!(ended(&cluster, 3), None);
-    let drift_max = kit::CONFIG.drift_max;
-    assert_eq!(ended(&cluster, 1), Some(cluster.wall() - drift_max));
+    assert_eq!(ended(&cluster, 1), Some(cluster.wall() - CONFIG.drift_max));
 }
 
 /// A very slow clock does not return a value that has expired on most other clocks.
@@ -191,17 +188,17 @@ fn lagging_clock_shows_no_expired_value() {
     let mut cluster = Cluster::new(3);
     write(&mut cluster, 2, Duration::from_secs(60), Level::All);
     cluster.ahead_ms.insert(NodeId(1), -120_000);
-    assert_eq!(read(&mut cluster, 1, Level::Linearizable), text("1"), "who can tell?");
+    assert_eq!(read(&mut cluster, 1, Level::Linearizable), text("1"), "not expired on any clock");
     cluster.wait(Duration::from_millis(59_600));
     // The key may have expired by a clock that is ahead within the allowed drift.
     for level in [Level::Quorum, Level::Linearizable] {
         let end = read(&mut cluster, 1, level);
-        assert_eq!(end, OpResult::Done(Outcome::NotApplied(Why::ClockBehind)), "{level:?}");
+        assert_eq!(end, not_applied(Why::ClockBehind), "{level:?}");
     }
     let change = cluster.begin(1, b"k", Level::Linearizable, OperationKind::Change);
     cluster.run_briefly();
-    assert!(!is_acknowledged(&cluster.results[&change]), "it would have brought it back");
+    assert!(!is_acknowledged(&cluster.results[&change]), "it would resurrect the key");
     assert_eq!(read(&mut cluster, 2, Level::Linearizable), text("1"));
     cluster.ahead_ms.clear();
-    assert_eq!(read(&mut cluster, 1, Level::Linearizable), text("1"), "it was set right");
+    assert_eq!(read(&mut cluster, 1, Level::Linearizable), text("1"), "the clock was corrected");
 }

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use rkyv::util::AlignedVec;
@@ -10,11 +9,11 @@ use rkyv::util::AlignedVec;
 use super::*;
 use crate::hlc::HybridClock;
 use crate::model::{Timestamp, Version};
-use crate::mutation::{self, Draft, Mutation};
-use crate::time::{Instant, Now, WallTime};
+use crate::mutation::{self, Mutation};
+use crate::time::{Instant, Now};
 use crate::token::Slot;
 use crate::topology::tests::topology;
-use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply};
+use crate::wire::message::{PeerRequest, Reply};
 
 pub(super) const CONFIG: Config = Config {
     request_timeout: Duration::from_secs(1),
@@ -119,13 +118,11 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn new(count: u16) -> Self {
-        let topology = Arc::new(topology(count, 3));
-        let placement = Arc::new(Placement::new(&topology));
+        let view = view_of(topology(count, 3));
         let node = |number| {
             let clock = HybridClock::new(NodeId(number), Timestamp::ZERO, CONFIG.drift_max);
             let mut coordinator = Coordinator::new(CONFIG, clock, u64::from(number));
-            let view =
-                View::new(Arc::clone(&topology), Arc::clone(&placement), Some(NodeId(number)));
+            let view = View { own: Some(NodeId(number)), ..view.clone() };
             coordinator.on_view(Now::new(Instant::ZERO, WallTime::EPOCH), view);
             let replica = Replica::new(Version::ZERO);
             (NodeId(number), Node { coordinator, replica, store: Store::default(), log: vec![] })
@@ -197,7 +194,7 @@ impl Cluster {
                 CoordinatorOutput::Record { op, record } => {
                     let value = record.and_then(|it| value(&it));
                     let before = self.results.insert((at, op), OpResult::Value(value));
-                    assert_eq!(before, None, "an operation ends once");
+                    assert_eq!(before, None, "an operation completes once");
                 }
                 CoordinatorOutput::Compute { op, record, .. } => {
                     let before = record.and_then(|it| value(&it)).unwrap_or_default();
@@ -213,20 +210,11 @@ impl Cluster {
                     assert_eq!(node.log.len() as u64, sequence);
                 }
                 CoordinatorOutput::CatchUp { peer, from } => {
-                    let from = usize::try_from(from).unwrap() - 1;
-                    let entries: Vec<_> = node.log[from..]
-                        .iter()
-                        .take(LogSlice::COUNT_MAX)
-                        .map(|it| AlignedVec::clone(it))
-                        .collect();
-                    let end = from + entries.len();
-                    let is_last = end == node.log.len();
-                    let slice = LogSlice { entries, next: end as u64 + 1, lost_count: 0, is_last };
-                    node.coordinator.on_log_read(now, peer, &slice);
+                    node.coordinator.on_log_read(now, peer, &read_log(&node.log, from));
                 }
                 CoordinatorOutput::Done { op, outcome } => {
                     let before = self.results.insert((at, op), OpResult::Done(outcome));
-                    assert_eq!(before, None, "an operation ends once");
+                    assert_eq!(before, None, "an operation completes once");
                 }
             }
         }
@@ -253,15 +241,9 @@ impl Cluster {
             }
         };
         let view = node.coordinator.view().unwrap().clone();
-        let is_frozen = self.is_frozen && ask.kind == PeerRequestKind::Accept;
+        let is_frozen = self.is_frozen && ask.kind == Accept;
         let replica_state = if is_frozen { ReplicaState::Frozen } else { ReplicaState::Serving };
-        let context = Context {
-            started: WallTime::EPOCH,
-            view: &view,
-            replica_state,
-            is_complete: &|_| false,
-            wall: now.wall,
-        };
+        let context = replica_context(&view, replica_state, now.wall);
         let Node { coordinator, replica, store, .. } = node;
         let mutation = mutation::access(&mutation).unwrap();
         let (clock, token) = (coordinator.clock_mut(), view.placement.token(mutation.key));
@@ -283,7 +265,6 @@ impl Cluster {
         self.run_until(self.now + Duration::from_millis(70));
     }
 
-    /// Advances time.
     pub(super) fn wait(&mut self, time: Duration) {
         let until = self.now + time;
         self.run_until(until);
@@ -295,13 +276,10 @@ impl Cluster {
             let mut delivered = 0;
             while self.deliver_one() {
                 delivered += 1;
-                assert!(delivered < 100_000, "they ask each other for ever");
+                assert!(delivered < 100_000, "the messages never stop");
             }
             let next = self.nodes.values().filter_map(|it| it.coordinator.poll_timeout()).min();
-            let Some(next) = next else { return };
-            if next > until {
-                return;
-            }
+            let Some(next) = next.filter(|next| *next <= until) else { return };
             self.now = self.now.max(next);
             for number in self.nodes.keys().copied().collect::<Vec<_>>() {
                 let now = self.now(number);
@@ -309,25 +287,17 @@ impl Cluster {
                 self.drain(number);
             }
         }
-        panic!("it does not come to an end");
+        panic!("the timers never stop");
     }
 
     pub(super) fn set_down(&mut self, number: u16, is_down: bool) {
         let number = NodeId(number);
-        if is_down {
-            self.down.insert(number)
-        } else {
-            self.down.remove(&number)
-        };
+        set_membership(&mut self.down, number, is_down);
         for at in self.nodes.keys().copied().collect::<Vec<_>>() {
             let now = self.now(at);
             let node = self.nodes.get_mut(&at).unwrap();
             let mut view = View::clone(node.coordinator.view().unwrap());
-            if is_down {
-                view.reachable.remove(&number)
-            } else {
-                view.reachable.insert(number)
-            };
+            set_membership(&mut view.reachable, number, !is_down);
             node.coordinator.on_view(now, view);
             self.drain(at);
         }
@@ -344,10 +314,21 @@ impl Cluster {
     }
 
     pub(super) fn write(&mut self, at: u16, key: &[u8], value: &[u8], level: Level) -> OpResult {
-        let work = OperationKind::Write(Draft::new(key, Some(value), None));
-        let op = self.begin(at, key, level, work);
+        let op = self.begin(at, key, level, write_op(key, value));
         self.end(op)
     }
+}
+
+fn set_membership(set: &mut BTreeSet<NodeId>, node: NodeId, is_member: bool) {
+    _ = if is_member { set.insert(node) } else { set.remove(&node) };
+}
+
+/// Reads one slice of a sync log whose first entry has sequence number 1.
+pub(super) fn read_log(log: &[Archive], from: u64) -> LogSlice {
+    let rest = &log[usize::try_from(from).unwrap() - 1..];
+    let count = rest.len().min(LogSlice::COUNT_MAX);
+    let entries = rest[..count].iter().map(|it| AlignedVec::clone(it)).collect();
+    LogSlice { entries, next: from + count as u64, lost_count: 0, is_last: count == rest.len() }
 }
 
 pub(super) fn value(archive: &AlignedVec) -> Option<Vec<u8>> {

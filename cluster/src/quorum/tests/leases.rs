@@ -2,26 +2,19 @@
 
 use std::time::Duration;
 
-use super::kit::{CONFIG, OpResult};
 use super::script::{Script, found, promised, record};
 use super::*;
-use crate::mutation::{Draft, Mutation};
+use crate::mutation::Mutation;
 use crate::time::{Instant, Now};
 use crate::token::Slot;
 use crate::topology::Change;
 use crate::topology::tests::{member, topology};
-use crate::wire::message::{Lease, PeerRequestKind, Reason, Reply, ReplyKind};
+use crate::wire::message::{Lease, Reply};
 
 const LEASING: Config = Config { has_read_leases: true, ..CONFIG };
-const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
 
 const fn ms(count: u64) -> Duration {
     Duration::from_millis(count)
-}
-
-fn view_of(topology: Topology) -> View {
-    let placement = Arc::new(Placement::new(&topology));
-    View::new(Arc::new(topology), placement, Some(NodeId(1)))
 }
 
 /// Returns a key whose first replica, in a cluster of three, is this node.
@@ -35,7 +28,7 @@ fn key_of(first: u16) -> Vec<u8> {
 /// Replies to the latest request, naming a lease of `holder`.
 fn leased(script: &mut Script, from: u16, holder: u16, kind: ReplyKind, it: Option<&Mutation<'_>>) {
     let lease = Some(Lease { holder: NodeId(holder), left_ms: 500 });
-    let reply = Reply { request: script.last().1.request, kind, lease };
+    let reply = Reply { request: script.last().id, kind, lease };
     script.coordinator.on_reply(script.now(), NodeId(from), reply, it);
     script.drain();
 }
@@ -55,7 +48,7 @@ fn holder(key: &[u8]) -> Script {
 /// Starts a read, and returns the number of replicas that it is sent to.
 fn asked_count(script: &mut Script, key: &[u8]) -> usize {
     script.begin(key, Level::Linearizable, OperationKind::Read);
-    script.last().0.len()
+    script.last().to.len()
 }
 
 #[test]
@@ -63,7 +56,7 @@ fn holder_reads_only_its_local_replica() {
     let key = key_of(1);
     let mut script = holder(&key);
     let read = script.begin(&key, Level::Linearizable, OperationKind::Read);
-    assert_eq!(script.last().0, [NodeId(1)]);
+    assert_eq!(script.last().to, [NodeId(1)]);
     script.reply(1, found(), Some(&record(&key, b"v", 5)));
     assert_eq!(script.results[&read], OpResult::Value(Some(b"v".to_vec())));
     assert_eq!(script.coordinator.stats().lease_reads, 1);
@@ -79,7 +72,7 @@ fn changed_or_refused_copy_takes_a_majority() {
         let mut script = holder(&key);
         let read = script.begin(&key, Level::Linearizable, OperationKind::Read);
         script.reply(1, kind, own.as_ref());
-        assert_eq!((script.results.get(&read), script.last().0.len()), (None, 3));
+        assert_eq!((script.results.get(&read), script.last().to.len()), (None, 3));
     }
 }
 
@@ -100,16 +93,8 @@ fn lease_ends_by_either_clock() {
     for (monotonic, wall) in [(ms(0), ms(300)), (ms(300), ms(0))] {
         let mut script = holder(&key);
         let now = Now::new(script.now + monotonic, script.now().wall + wall);
-        script.coordinator.begin(
-            now,
-            ClientId(0),
-            Slot::of(&key).first(),
-            &key,
-            Level::Linearizable,
-            OperationKind::Read,
-        );
-        script.drain();
-        assert_eq!(script.last().0.len(), 3);
+        script.begin_at(now, &key, Level::Linearizable, OperationKind::Read);
+        assert_eq!(script.last().to.len(), 3);
     }
 }
 
@@ -123,19 +108,11 @@ fn suspended_holder_takes_no_old_grant() {
     script.reply(1, found(), None);
     let now = Now::new(script.now, script.now().wall + ms(400));
     let lease = Some(Lease { holder: NodeId(1), left_ms: 500 });
-    let reply = Reply { request: script.last().1.request, kind: found(), lease };
+    let reply = Reply { request: script.last().id, kind: found(), lease };
     script.coordinator.on_reply(now, NodeId(2), reply, None);
     script.drain();
-    script.coordinator.begin(
-        now,
-        ClientId(0),
-        Slot::of(&key).first(),
-        &key,
-        Level::Linearizable,
-        OperationKind::Read,
-    );
-    script.drain();
-    assert_eq!(script.last().0.len(), 3);
+    script.begin_at(now, &key, Level::Linearizable, OperationKind::Read);
+    assert_eq!(script.last().to.len(), 3);
 }
 
 #[test]
@@ -144,7 +121,7 @@ fn lease_beyond_the_deadline_acknowledges_nothing() {
     let op = script.begin(b"k", Level::Quorum, write());
     script.reply(1, WRITTEN, None);
     let lease = Some(Lease { holder: NodeId(3), left_ms: u32::MAX });
-    let reply = Reply { request: script.last().1.request, kind: WRITTEN, lease };
+    let reply = Reply { request: script.last().id, kind: WRITTEN, lease };
     script.coordinator.on_reply(script.now(), NodeId(2), reply, None);
     script.run_for(CONFIG.request_timeout);
     assert!(matches!(script.results[&op], OpResult::Done(Outcome::Unknown(_))));
@@ -154,7 +131,7 @@ fn lease_beyond_the_deadline_acknowledges_nothing() {
 fn lease_ends_with_a_flush() {
     let key = key_of(1);
     let mut script = holder(&key);
-    script.view(topology(3, 3).after(&Change::Clear(9, 1)).unwrap().unwrap());
+    script.view(topology(3, 3).with(&Change::Clear(9, 1)));
     assert_eq!(asked_count(&mut script, &key), 3);
 }
 
@@ -164,8 +141,7 @@ fn answer_without_a_grant_gives_no_lease() {
     let mut script = Script::with(LEASING);
     script.view(topology(3, 3));
     script.begin(&key, Level::Linearizable, OperationKind::Read);
-    script.reply(1, found(), None);
-    script.reply(2, found(), None);
+    script.reply_majority(found(), None);
     assert_eq!(asked_count(&mut script, &key), 3);
 }
 
@@ -179,7 +155,7 @@ fn waiting(level: Level, work: OperationKind, kind: ReplyKind) -> (Script, OpId)
 }
 
 fn write() -> OperationKind {
-    OperationKind::Write(Draft::new(b"k", Some(b"v"), None))
+    write_op(b"k", b"v")
 }
 
 #[test]
@@ -219,10 +195,7 @@ fn parked_answer_of_lost_replica_is_dropped() {
 fn holder_that_preempts_a_write_is_repaired() {
     let (mut script, op) = waiting(Level::Quorum, write(), WRITTEN);
     script.preempted(3);
-    assert_eq!(
-        (&script.last().0[..], script.last().1.kind),
-        (&[NodeId(3)][..], PeerRequestKind::Repair)
-    );
+    script.assert_sent(Repair, &[3]);
     assert!(!script.results.contains_key(&op));
     script.reply(3, WRITTEN, None);
     assert!(matches!(script.results[&op], OpResult::Done(Outcome::Acknowledged { .. })));
@@ -233,7 +206,7 @@ fn holder_that_preempts_a_write_is_repaired() {
 fn repaired_holder_counts_for_no_quorum() {
     let (mut script, op) = waiting(Level::Quorum, write(), WRITTEN);
     script.preempted(3);
-    let repair = script.last().1.request;
+    let repair = script.last().id;
     script.lose(2);
     script.answer(3, repair, WRITTEN, None);
     assert!(!script.results.contains_key(&op));
@@ -243,7 +216,7 @@ fn repaired_holder_counts_for_no_quorum() {
 fn holder_that_preempts_a_promise_causes_retry() {
     let (mut script, _) = waiting(Level::Linearizable, OperationKind::Change, promised());
     script.preempted(3);
-    script.run_until_sent(PeerRequestKind::Prepare);
+    script.run_until_sent(Prepare);
     assert!(script.now < Instant::ZERO + ms(100));
 }
 
@@ -261,7 +234,7 @@ fn replica_names_the_holder_until_lease_ends() {
     assert_eq!(grants.lease_for(at(600), token, ReplyKind::Accepted), None);
     assert_eq!(grants.lease_for(at(100), Slot::of(&key_of(3)).first(), WRITTEN), None);
 
-    let moving = view_of(topology(3, 3).after(&Change::Join(member(4))).unwrap().unwrap());
+    let moving = view_of(topology(3, 3).with(&Change::Join(member(4))));
     let mut admits = |time, kind| grants.admit(at(time), &moving, NodeId(2), kind, token).is_ok();
     assert!(!admits(200, PeerRequestKind::ReadForLease));
     assert!(!admits(599, PeerRequestKind::Compare) && admits(600, PeerRequestKind::Compare));

@@ -18,8 +18,33 @@ mod settled;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use self::kit::{CONFIG, OpResult, is_acknowledged, text};
 use super::*;
 use crate::model::NodeId;
+use crate::mutation::Draft;
+use crate::time::WallTime;
 use crate::token::Token;
 use crate::topology::Topology;
 use crate::topology::placement::Placement;
+use crate::wire::message::PeerRequestKind::{Accept, Prepare, Read, Repair, Write};
+use crate::wire::message::{PeerRequestKind, Reason, ReplyKind};
+
+const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
+
+/// Returns the view of node 1, with all members reachable.
+fn view_of(topology: Topology) -> View {
+    let placement = Arc::new(Placement::new(&topology));
+    View::new(Arc::new(topology), placement, Some(NodeId(1)))
+}
+
+fn replica_context(view: &View, replica_state: ReplicaState, wall: WallTime) -> Context<'_> {
+    Context { view, replica_state, is_complete: &|_| false, wall, started: WallTime::EPOCH }
+}
+
+fn write_op(key: &[u8], value: &[u8]) -> OperationKind {
+    OperationKind::Write(Draft::new(key, Some(value), None))
+}
+
+fn not_applied(error: Why) -> OpResult {
+    OpResult::Done(Outcome::NotApplied(error))
+}

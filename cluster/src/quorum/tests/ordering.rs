@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
-use super::kit::{Cluster, OpResult, Sent, is_acknowledged, text};
+use super::kit::{Cluster, Sent};
 use super::*;
-use crate::mutation::Draft;
-use crate::wire::message::Reason;
 
 const KEY: &[u8] = b"k";
 
 fn set(value: &str) -> OperationKind {
-    OperationKind::Write(Draft::new(KEY, Some(value.as_bytes()), None))
+    write_op(KEY, value.as_bytes())
 }
 
 fn replicas(cluster: &Cluster) -> Vec<u16> {
@@ -135,7 +133,7 @@ fn other_clients_do_not_wait_for_a_write() {
 fn write_refused_by_all_is_never_applied() {
     let mut cluster = Cluster::new(3);
     cluster.nodes.values_mut().for_each(|node| node.store.is_full = true);
-    let refused = OpResult::Done(Outcome::NotApplied(Why::Refused(Reason::DiskFull)));
+    let refused = not_applied(Why::Refused(Reason::DiskFull));
     assert_eq!(cluster.write(1, KEY, b"v", Level::Quorum), refused);
     cluster.nodes.values_mut().for_each(|node| node.store.is_full = false);
     cluster.run();

@@ -2,28 +2,16 @@
 
 use std::time::Duration;
 
-use super::kit::{CONFIG, Cluster, OpResult, is_acknowledged, text};
-use super::script::{Script, found, promised, proposed, record};
+use super::kit::Cluster;
+use super::script::{Script, found, promised, record};
 use super::*;
 use crate::model::{Timestamp, Version};
-use crate::mutation::Draft;
 use crate::time::Instant;
 use crate::topology::Change;
 use crate::topology::tests::topology;
-use crate::wire::message::{PeerRequestKind, Reason, ReplyKind};
-
-const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
 
 fn write(script: &mut Script, level: Level) -> OpId {
-    script.begin(b"k", level, OperationKind::Write(Draft::new(b"k", Some(b"v"), None)))
-}
-
-fn lag(script: &Script) -> Option<u64> {
-    script.coordinator.lags().find(|(peer, _)| *peer == NodeId(3)).map(|(_, missed)| missed.from)
-}
-
-fn not_applied(why: Why) -> OpResult {
-    OpResult::Done(Outcome::NotApplied(why))
+    script.begin(b"k", level, write_op(b"k", b"v"))
 }
 
 /// Returns a script in which the third replica has missed a write because it was unreachable.
@@ -31,10 +19,9 @@ fn missed_by_the_third() -> Script {
     let mut script = Script::new(3);
     script.reach(&[1, 2]);
     write(&mut script, Level::Quorum);
-    assert_eq!(script.last().0, [NodeId(1), NodeId(2)]);
-    script.reply(1, WRITTEN, None);
-    script.reply(2, WRITTEN, None);
-    assert_eq!(lag(&script), Some(1));
+    assert_eq!(script.last().to, [NodeId(1), NodeId(2)]);
+    script.reply_majority(WRITTEN, None);
+    assert_eq!(script.lag(3), Some(1));
     script
 }
 
@@ -63,7 +50,7 @@ fn lost_replica_is_not_waited_for() {
     let why = Why::TooFew { reachable: 2, needed: 3 };
     let op = write(&mut script, Level::All);
     script.lose(2);
-    assert_eq!(script.results[&op], OpResult::Done(Outcome::Unknown(why)), "it may have done it");
+    assert_eq!(script.results[&op], OpResult::Done(Outcome::Unknown(why)), "possibly applied");
 
     let op = script.begin(b"k", Level::All, OperationKind::Read);
     script.lose(2);
@@ -100,14 +87,9 @@ fn round_succeeds_with_bare_majority() {
     let mut script = Script::new(3);
     script.reach(&[1, 2]);
     let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
-    assert_eq!(
-        (&script.last().0[..], script.last().1.kind),
-        (&[NodeId(1), NodeId(2)][..], PeerRequestKind::Prepare)
-    );
-    script.reply(1, promised(), None);
-    script.reply(2, promised(), None);
-    script.reply(1, ReplyKind::Accepted, None);
-    script.reply(2, ReplyKind::Accepted, None);
+    script.assert_sent(Prepare, &[1, 2]);
+    script.reply_majority(promised(), None);
+    script.reply_majority(ReplyKind::Accepted, None);
     assert!(is_acknowledged(&script.results[&op]));
 }
 
@@ -119,13 +101,10 @@ fn catch_up_waits_until_peer_is_reachable() {
     script.run_for(Duration::from_secs(5));
     assert_eq!(script.asked.len(), asked);
     script.reach(&[1, 2, 3]);
-    assert_eq!(
-        (&script.last().0[..], script.last().1.kind),
-        (&[NodeId(3)][..], PeerRequestKind::Repair)
-    );
-    assert_eq!(proposed(&script.last().2).value, Some(&b"v"[..]));
+    script.assert_sent(Repair, &[3]);
+    assert_eq!(script.last().record().value, Some(&b"v"[..]));
     script.reply(3, WRITTEN, None);
-    assert_eq!((lag(&script), script.coordinator.stats().caught_up), (None, 1));
+    assert_eq!((script.lag(3), script.coordinator.stats().caught_up), (None, 1));
 }
 
 /// Catch-up continues if another node is lost, and pauses if its own peer is lost.
@@ -135,18 +114,18 @@ fn catch_up_pauses_only_for_its_peer() {
     script.reach(&[1, 2, 3]);
     script.lose(2);
     script.reply(3, WRITTEN, None);
-    assert_eq!(lag(&script), None);
+    assert_eq!(script.lag(3), None);
 
     let mut script = missed_by_the_third();
     script.reach(&[1, 2, 3]);
     script.lose(3);
     script.reply(3, WRITTEN, None);
-    assert_eq!(lag(&script), Some(1), "it was abandoned");
-    script.run_until_sent(PeerRequestKind::Repair);
+    assert_eq!(script.lag(3), Some(1), "it was abandoned");
+    script.run_until_sent(Repair);
     script.reply(2, WRITTEN, None);
-    assert_eq!(lag(&script), Some(1), "that was another");
+    assert_eq!(script.lag(3), Some(1), "a reply from the wrong peer");
     script.reply(3, WRITTEN, None);
-    assert_eq!(lag(&script), None);
+    assert_eq!(script.lag(3), None);
 }
 
 /// A catch-up write that is not confirmed in time is resent.
@@ -154,13 +133,13 @@ fn catch_up_pauses_only_for_its_peer() {
 fn unconfirmed_catch_up_write_is_resent() {
     let mut script = missed_by_the_third();
     script.reach(&[1, 2, 3]);
-    let first = script.last().1.request;
+    let first = script.last().id;
     script.run_for(CONFIG.request_timeout - Duration::from_millis(1));
-    assert_eq!(script.last().1.request, first);
-    script.run_until_sent(PeerRequestKind::Repair);
-    assert_ne!(script.last().1.request, first);
+    assert_eq!(script.last().id, first);
+    script.run_until_sent(Repair);
+    assert_ne!(script.last().id, first);
     script.reply(3, WRITTEN, None);
-    assert_eq!(lag(&script), None);
+    assert_eq!(script.lag(3), None);
 }
 
 /// Only the replicas that asked for a retry receive the request again.
@@ -168,25 +147,25 @@ fn unconfirmed_catch_up_write_is_resent() {
 fn only_unready_replicas_are_asked_again() {
     let mut script = Script::new(3);
     let alone = script.begin(b"k", Level::One, OperationKind::Read);
-    assert_eq!(script.last().0, [NodeId(1)], "its own replica is enough");
+    assert_eq!(script.last().to, [NodeId(1)], "its own replica is enough");
     script.refuse(1, Reason::Epoch);
-    script.run_until_sent(PeerRequestKind::Read);
-    assert_eq!(script.last().0, [NodeId(1)]);
+    script.run_until_sent(Read);
+    assert_eq!(script.last().to, [NodeId(1)]);
     script.reply(1, found(), Some(&record(b"k", b"v", 5)));
     assert_eq!(script.results[&alone], text("v"));
 
     let most = script.begin(b"k", Level::Quorum, OperationKind::Read);
     script.refuse(3, Reason::Epoch);
-    script.run_until_sent(PeerRequestKind::Read);
-    assert_eq!(script.last().0, [NodeId(3)]);
+    script.run_until_sent(Read);
+    assert_eq!(script.last().to, [NodeId(3)]);
     script.reply(3, found(), Some(&record(b"k", b"v", 5)));
     script.reply(2, found(), None);
     assert_eq!(script.results[&most], text("v"));
 
     let kept = write(&mut script, Level::Quorum);
     script.refuse(2, Reason::Frozen);
-    script.run_until_sent(PeerRequestKind::Write);
-    assert_eq!(script.last().0, [NodeId(2)]);
+    script.run_until_sent(Write);
+    assert_eq!(script.last().to, [NodeId(2)]);
     script.reply(2, WRITTEN, None);
     script.reply(1, WRITTEN, None);
     assert!(is_acknowledged(&script.results[&kept]));
@@ -197,21 +176,19 @@ fn only_unready_replicas_are_asked_again() {
 fn preempted_write_is_retried_above() {
     let mut script = Script::new(3);
     let op = write(&mut script, Level::Quorum);
-    let first = script.last().1.request;
+    let first = script.last().id;
     let larger = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
     let by = Version { timestamp: larger, node: NodeId(9) };
-    script.reply(1, ReplyKind::Preempted { by: by.into() }, None);
-    script.reply(2, ReplyKind::Preempted { by: by.into() }, None);
-    let (to, ask, archive) = script.last().clone();
-    assert_eq!((to.len(), ask.kind), (3, PeerRequestKind::Write));
-    assert!(proposed(&archive).version > by);
+    script.reply_majority(ReplyKind::Preempted { by: by.into() }, None);
+    let retry = script.last();
+    assert_eq!((retry.to.len(), retry.kind), (3, Write));
+    let version = retry.record().version;
+    assert!(version > by);
     for replica in [1, 2] {
         script.answer(replica, first, WRITTEN, None);
     }
-    assert!(!script.results.contains_key(&op), "those were answers to the first try");
-    script.reply(1, WRITTEN, None);
-    script.reply(2, WRITTEN, None);
-    let version = proposed(&archive).version;
+    assert!(!script.results.contains_key(&op), "stale replies do not count");
+    script.reply_majority(WRITTEN, None);
     let done = Outcome::Acknowledged { replaced: false, version };
     assert_eq!(script.results[&op], OpResult::Done(done));
     assert_eq!(script.coordinator.stats().retries, 1);
@@ -223,13 +200,13 @@ fn flush_voids_earlier_promises() {
     let mut script = Script::new(3);
     script.begin(b"k", Level::Linearizable, OperationKind::Change);
     script.reply(1, promised(), None);
-    let before = script.last().1.request;
+    let before = script.last().id;
     let at = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
     let cleared = topology(3, 3).after(&Change::Clear(at.0, 2));
     script.view(cleared.unwrap().unwrap());
-    assert_ne!(script.last().1.request, before);
-    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
-    assert!(proposed(&script.last().2).version.timestamp > at, "else it would be removed, too");
+    assert_ne!(script.last().id, before);
+    assert_eq!(script.last().kind, Prepare);
+    assert!(script.last().record().version.timestamp > at, "the ballot exceeds the cutoff");
 }
 
 /// Seed 0x50e0a6: an append was read, then flushed, and then reappeared.
@@ -238,10 +215,9 @@ fn flush_voids_possibly_accepted_values() {
     for is_accepted in [true, false] {
         let mut script = Script::new(3);
         let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
-        script.reply(1, promised(), None);
-        script.reply(2, promised(), None);
+        script.reply_majority(promised(), None);
         if is_accepted {
-            assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
+            assert_eq!(script.last().kind, Accept);
             script.reply(1, ReplyKind::Accepted, None);
         } else {
             (1..=3).for_each(|replica| script.preempted(replica));
@@ -262,7 +238,7 @@ fn read_that_proposes(script: &mut Script) -> OpId {
         script.reply(1, kind, None);
         script.reply(2, kind, Some(&newer));
     }
-    assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
+    assert_eq!(script.last().kind, Accept);
     op
 }
 
@@ -279,10 +255,9 @@ fn failed_read_is_never_unknown() {
     script.preempted(1);
     script.preempted(2);
     script.reply(3, ReplyKind::Accepted, None);
-    script.run_until_sent(PeerRequestKind::Prepare);
+    script.run_until_sent(Prepare);
     let other = record(b"k", b"y", 70_000_000_000);
-    script.reply(1, promised(), Some(&other));
-    script.reply(2, promised(), Some(&other));
+    script.reply_majority(promised(), Some(&other));
     assert_eq!(script.results[&op], not_applied(Why::Contended));
 }
 
@@ -290,9 +265,8 @@ fn failed_read_is_never_unknown() {
 fn change_deferred_by_all_is_not_applied() {
     let mut script = Script::new(3);
     let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
-    script.reply(1, promised(), None);
-    script.reply(2, promised(), None);
-    assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
+    script.reply_majority(promised(), None);
+    assert_eq!(script.last().kind, Accept);
     // The next retry comes after the deadline.
     script.now = Instant::ZERO + (CONFIG.request_timeout - Duration::from_millis(5));
     for replica in 1..=3 {
@@ -307,8 +281,7 @@ fn change_deferred_by_all_is_not_applied() {
 fn sent_change_times_out_as_unknown() {
     let mut script = Script::new(3);
     let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
-    script.reply(1, promised(), None);
-    script.reply(2, promised(), None);
+    script.reply_majority(promised(), None);
     script.reply(2, ReplyKind::Accepted, None);
     script.run_for(CONFIG.request_timeout);
     let why = Why::TimedOut { answered: 1, needed: 2 };
@@ -326,7 +299,7 @@ fn preempted_round_backs_off_up_to_bound() {
             script.preempted(replica);
         }
         let before = script.now;
-        script.run_until_sent(PeerRequestKind::Prepare);
+        script.run_until_sent(Prepare);
         pauses.push(script.now.saturating_since(before));
     }
     let millis = Duration::from_millis;
@@ -345,7 +318,7 @@ fn reconnected_replica_is_asked_for_pending_work() {
         cluster.set_down(2, true);
         cluster.down.insert(NodeId(3));
         let read = cluster.begin(1, b"k", level, OperationKind::Read);
-        let write = OperationKind::Write(Draft::new(b"other", Some(b"w"), None));
+        let write = write_op(b"other", b"w");
         let write = cluster.begin(1, b"other", level, write);
         cluster.run_briefly();
         assert_eq!((cluster.results.get(&read), cluster.results.get(&write)), (None, None));

@@ -3,15 +3,14 @@
 
 use std::time::Duration;
 
-use super::kit::{CONFIG, Store, value};
+use super::kit::{Store, value};
 use super::*;
 use crate::hlc::HybridClock;
 use crate::model::{Timestamp, Version};
 use crate::mutation::Mutation;
-use crate::time::WallTime;
 use crate::token::Slot;
 use crate::topology::tests::topology;
-use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
+use crate::wire::message::{PeerRequest, Reply};
 
 const REQUEST: u64 = 77;
 const WALL: WallTime = WallTime::from_millis(1_000_000);
@@ -31,13 +30,11 @@ impl Fixture {
     }
 
     fn in_cluster_of(members: u16) -> Self {
-        let topology = Arc::new(topology(members, 3));
-        let placement = Arc::new(Placement::new(&topology));
         Self {
             replica: Replica::new(Version::ZERO),
             store: Store::default(),
             clock: HybridClock::new(NodeId(1), Timestamp::ZERO, CONFIG.drift_max),
-            view: View::new(topology, placement, Some(NodeId(1))),
+            view: view_of(topology(members, 3)),
             replica_state: ReplicaState::Serving,
         }
     }
@@ -48,21 +45,9 @@ impl Fixture {
     }
 
     fn handle(&mut self, ask: PeerRequest, mutation: &Mutation<'_>) -> Result<Response, Busy> {
-        let context = Context {
-            started: WallTime::EPOCH,
-            view: &self.view,
-            replica_state: self.replica_state,
-            is_complete: &|_| false,
-            wall: WALL,
-        };
-        self.replica.handle(
-            &mut self.store,
-            &mut self.clock,
-            &context,
-            ask,
-            Slot::of(mutation.key).first(),
-            mutation,
-        )
+        let context = replica_context(&self.view, self.replica_state, WALL);
+        let token = Slot::of(mutation.key).first();
+        self.replica.handle(&mut self.store, &mut self.clock, &context, ask, token, mutation)
     }
 
     fn answer(&mut self, kind: PeerRequestKind, mutation: &Mutation<'_>) -> Response {
@@ -83,7 +68,7 @@ impl Fixture {
     }
 
     fn read(&mut self) -> (ReplyKind, Option<Vec<u8>>) {
-        let answer = self.answer(PeerRequestKind::Read, &ballot(0));
+        let answer = self.answer(Read, &ballot(0));
         assert_eq!(answer.hold, Hold::Record);
         (answer.reply.unwrap().kind, answer.record.and_then(|it| value(&it)))
     }
@@ -109,7 +94,6 @@ fn preempted(number: u64) -> ReplyKind {
     ReplyKind::Preempted { by: version(number).into() }
 }
 
-const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
 const IN_ORDER: ReplyKind = ReplyKind::Found { is_in_order: true };
 const OUT_OF_ORDER: ReplyKind = ReplyKind::Found { is_in_order: false };
 const PROMISED: ReplyKind = ReplyKind::Promised { is_in_order: true };
@@ -118,10 +102,10 @@ const PROMISED: ReplyKind = ReplyKind::Promised { is_in_order: true };
 #[test]
 fn write_waits_for_its_own_or_newer_record() {
     let mut one = Fixture::new();
-    assert_eq!(one.ask(PeerRequestKind::Write, &put(b"a", 5)), (WRITTEN, Hold::Appended));
+    assert_eq!(one.ask(Write, &put(b"a", 5)), (WRITTEN, Hold::Appended));
     let replaced = ReplyKind::Written { replaced: true };
-    assert_eq!(one.ask(PeerRequestKind::Write, &put(b"b", 7)), (replaced, Hold::Appended));
-    assert_eq!(one.ask(PeerRequestKind::Write, &put(b"c", 6)), (WRITTEN, Hold::Record));
+    assert_eq!(one.ask(Write, &put(b"b", 7)), (replaced, Hold::Appended));
+    assert_eq!(one.ask(Write, &put(b"c", 6)), (WRITTEN, Hold::Record));
     assert_eq!(one.read(), (IN_ORDER, Some(b"b".to_vec())));
 }
 
@@ -136,31 +120,28 @@ fn write_losing_to_future_record_is_refused() {
     let place = Slot::of(ahead.key).first();
     assert!(matches!(one.store.apply(place, &ahead), Ok(Applied::Won { .. })));
     let by = ReplyKind::Preempted { by: ahead.version.into() };
-    assert_eq!(one.ask(PeerRequestKind::Write, &put(b"a", 5)), (by, Hold::Nothing));
+    assert_eq!(one.ask(Write, &put(b"a", 5)), (by, Hold::Nothing));
     // A record within the drift limit counts as a concurrent write.
     let mut one = Fixture::new();
     let timestamp = Timestamp::from_wall(WALL + CONFIG.drift_max);
     let ahead = Mutation { version: Version { timestamp, node: NodeId(3) }, ..put(b"ahead", 1) };
     assert!(matches!(one.store.apply(place, &ahead), Ok(Applied::Won { .. })));
-    assert_eq!(one.ask(PeerRequestKind::Write, &put(b"a", 5)), (WRITTEN, Hold::Record));
+    assert_eq!(one.ask(Write, &put(b"a", 5)), (WRITTEN, Hold::Record));
 }
 
 /// A plain write must exceed both the promise and the last flush.
 #[test]
 fn plain_write_must_exceed_promise_and_flush() {
     let mut one = Fixture::new();
-    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &ballot(5)), PROMISED);
+    assert_eq!(one.reply_to(Prepare, &ballot(5)), PROMISED);
     for number in [4, 5] {
-        let answer = one.ask(PeerRequestKind::Write, &put(b"a", number));
+        let answer = one.ask(Write, &put(b"a", number));
         assert_eq!(answer, (preempted(5), Hold::Nothing), "{number}");
     }
-    assert_eq!(one.reply_to(PeerRequestKind::Write, &put(b"b", 6)), WRITTEN);
+    assert_eq!(one.reply_to(Write, &put(b"b", 6)), WRITTEN);
     one.store.floor = version(8);
-    assert_eq!(one.reply_to(PeerRequestKind::Write, &put(b"c", 8)), preempted(8));
-    assert_eq!(
-        one.reply_to(PeerRequestKind::Write, &put(b"d", 9)),
-        ReplyKind::Written { replaced: true }
-    );
+    assert_eq!(one.reply_to(Write, &put(b"c", 8)), preempted(8));
+    assert_eq!(one.reply_to(Write, &put(b"d", 9)), ReplyKind::Written { replaced: true });
     assert_eq!(one.read(), (IN_ORDER, Some(b"d".to_vec())));
 }
 
@@ -168,40 +149,36 @@ fn plain_write_must_exceed_promise_and_flush() {
 #[test]
 fn promise_needs_the_highest_ballot() {
     let mut one = Fixture::new();
-    assert_eq!(one.ask(PeerRequestKind::Prepare, &ballot(5)), (PROMISED, Hold::Promise));
+    assert_eq!(one.ask(Prepare, &ballot(5)), (PROMISED, Hold::Promise));
     for number in [4, 5] {
-        let answer = one.ask(PeerRequestKind::Prepare, &ballot(number));
+        let answer = one.ask(Prepare, &ballot(number));
         assert_eq!(answer, (preempted(5), Hold::Nothing), "{number}");
     }
-    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &ballot(6)), PROMISED);
-    one.reply_to(PeerRequestKind::Write, &put(b"a", 7));
-    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &ballot(7)), preempted(7));
-    let answer = one.answer(PeerRequestKind::Prepare, &ballot(8));
+    assert_eq!(one.reply_to(Prepare, &ballot(6)), PROMISED);
+    one.reply_to(Write, &put(b"a", 7));
+    assert_eq!(one.reply_to(Prepare, &ballot(7)), preempted(7));
+    let answer = one.answer(Prepare, &ballot(8));
     assert_eq!(answer.reply.unwrap().kind, PROMISED);
-    assert_eq!(
-        answer.record.and_then(|it| value(&it)),
-        Some(b"a".to_vec()),
-        "it tells what it has"
-    );
+    assert_eq!(answer.record.and_then(|it| value(&it)), Some(b"a".to_vec()));
     one.store.floor = version(9);
-    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &ballot(9)), preempted(9));
-    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &ballot(10)), PROMISED);
+    assert_eq!(one.reply_to(Prepare, &ballot(9)), preempted(9));
+    assert_eq!(one.reply_to(Prepare, &ballot(10)), PROMISED);
 }
 
-/// The promise bound is persisted one lease period ahead before the first promise is made.
+/// The promise bound is persisted with a margin before the first promise is made.
 #[test]
 fn promise_bound_is_durable_before_first_promise() {
     let mut one = Fixture::new();
-    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
+    one.reply_to(Prepare, &ballot(5));
     let bound = one.store.promised;
     assert_eq!(bound.timestamp, Timestamp::last_of(WALL + PROMISE_BOUND_MARGIN));
     assert_eq!(bound.node, NodeId(u16::MAX), "applies to any other node in that time");
     assert_eq!(one.store.promise_count, 1);
-    one.reply_to(PeerRequestKind::Prepare, &ballot(6));
-    one.reply_to(PeerRequestKind::Prepare, &Mutation { version: bound, ..ballot(0) });
-    assert_eq!(one.store.promise_count, 1, "the lease covers its last version");
+    one.reply_to(Prepare, &ballot(6));
+    one.reply_to(Prepare, &Mutation { version: bound, ..ballot(0) });
+    assert_eq!(one.store.promise_count, 1, "the bound is inclusive");
     let beyond = Version { timestamp: Timestamp(bound.timestamp.0 + 1), node: NodeId(1) };
-    one.reply_to(PeerRequestKind::Prepare, &Mutation { version: beyond, ..ballot(0) });
+    one.reply_to(Prepare, &Mutation { version: beyond, ..ballot(0) });
     assert_eq!(one.store.promise_count, 2);
     assert!(one.store.promised > beyond);
 }
@@ -210,15 +187,15 @@ fn promise_bound_is_durable_before_first_promise() {
 #[test]
 fn restart_treats_the_bound_as_promised() {
     let mut one = Fixture::new();
-    one.reply_to(PeerRequestKind::Write, &put(b"a", 4));
-    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
+    one.reply_to(Write, &put(b"a", 4));
+    one.reply_to(Prepare, &ballot(5));
     let bound = one.store.promised;
     one.restart();
     assert_eq!(one.replica.promise_count(), 0);
     let by_bound = ReplyKind::Preempted { by: bound.into() };
     let at_bound = Mutation { version: bound, ..put(b"b", 0) };
     for asked in [put(b"b", 5), put(b"b", 9), at_bound] {
-        for kind in [PeerRequestKind::Write, PeerRequestKind::Prepare, PeerRequestKind::Accept] {
+        for kind in [Write, Prepare, Accept] {
             assert_eq!(one.reply_to(kind, &asked), by_bound, "{kind:?}");
         }
     }
@@ -229,7 +206,7 @@ fn restart_treats_the_bound_as_promised() {
     );
     let beyond = Version { timestamp: Timestamp(bound.timestamp.0 + 1), node: NodeId(2) };
     assert_eq!(
-        one.reply_to(PeerRequestKind::Accept, &Mutation { version: beyond, ..put(b"c", 0) }),
+        one.reply_to(Accept, &Mutation { version: beyond, ..put(b"c", 0) }),
         ReplyKind::Accepted
     );
     assert_eq!(one.read(), (IN_ORDER, Some(b"c".to_vec())));
@@ -239,7 +216,7 @@ fn restart_treats_the_bound_as_promised() {
 fn absent_record_is_always_certain() {
     let mut one = Fixture::new();
     assert_eq!(one.read(), (IN_ORDER, None));
-    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
+    one.reply_to(Prepare, &ballot(5));
     one.restart();
     assert_eq!(one.read(), (IN_ORDER, None));
 }
@@ -248,57 +225,43 @@ fn absent_record_is_always_certain() {
 #[test]
 fn accept_needs_at_least_the_promised_ballot() {
     let mut one = Fixture::new();
-    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
-    assert_eq!(one.ask(PeerRequestKind::Accept, &put(b"a", 4)), (preempted(5), Hold::Nothing));
-    assert_eq!(
-        one.ask(PeerRequestKind::Accept, &put(b"b", 5)),
-        (ReplyKind::Accepted, Hold::Appended)
-    );
+    one.reply_to(Prepare, &ballot(5));
+    assert_eq!(one.ask(Accept, &put(b"a", 4)), (preempted(5), Hold::Nothing));
+    assert_eq!(one.ask(Accept, &put(b"b", 5)), (ReplyKind::Accepted, Hold::Appended));
     assert_eq!(one.read(), (IN_ORDER, Some(b"b".to_vec())));
     // Other replicas promised this ballot, and it is above all versions known here.
-    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"c", 6)), ReplyKind::Accepted);
-    assert_eq!(
-        one.reply_to(PeerRequestKind::Accept, &put(b"b", 5)),
-        preempted(6),
-        "it comes too late"
-    );
-    one.reply_to(PeerRequestKind::Prepare, &ballot(7));
-    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"d", 8)), ReplyKind::Accepted);
+    assert_eq!(one.reply_to(Accept, &put(b"c", 6)), ReplyKind::Accepted);
+    assert_eq!(one.reply_to(Accept, &put(b"b", 5)), preempted(6), "it comes too late");
+    one.reply_to(Prepare, &ballot(7));
+    assert_eq!(one.reply_to(Accept, &put(b"d", 8)), ReplyKind::Accepted);
     assert_eq!(one.read(), (IN_ORDER, Some(b"d".to_vec())));
 }
 
 #[test]
 fn accept_is_idempotent() {
     let mut one = Fixture::new();
-    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
-    one.reply_to(PeerRequestKind::Accept, &put(b"a", 5));
-    assert_eq!(
-        one.ask(PeerRequestKind::Accept, &put(b"a", 5)),
-        (ReplyKind::Accepted, Hold::Appended)
-    );
+    one.reply_to(Prepare, &ballot(5));
+    one.reply_to(Accept, &put(b"a", 5));
+    assert_eq!(one.ask(Accept, &put(b"a", 5)), (ReplyKind::Accepted, Hold::Appended));
     // The ballot was already accepted, so a higher promise to another proposer is irrelevant.
-    one.reply_to(PeerRequestKind::Prepare, &ballot(9));
-    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"a", 5)), ReplyKind::Accepted);
-    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &ballot(9)), preempted(9), "which holds");
+    one.reply_to(Prepare, &ballot(9));
+    assert_eq!(one.reply_to(Accept, &put(b"a", 5)), ReplyKind::Accepted);
+    assert_eq!(one.reply_to(Prepare, &ballot(9)), preempted(9), "the promise still holds");
     one.restart();
     let bound = ReplyKind::Preempted { by: one.store.promised.into() };
-    assert_eq!(
-        one.reply_to(PeerRequestKind::Accept, &put(b"a", 5)),
-        bound,
-        "who can tell how it came"
-    );
+    assert_eq!(one.reply_to(Accept, &put(b"a", 5)), bound, "it may have been merged");
 }
 
 /// A record that reached the store another way is neither overwritten nor treated as accepted.
 #[test]
 fn merged_record_is_neither_overwritten_nor_accepted() {
     let mut one = Fixture::new();
-    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
+    one.reply_to(Prepare, &ballot(5));
     one.store.apply(Slot::of(b"k").first(), &put(b"a", 9)).unwrap();
-    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"b", 5)), preempted(9));
+    assert_eq!(one.reply_to(Accept, &put(b"b", 5)), preempted(9));
     // At the floor, the record may have come from a merge that is no longer tracked.
     one.replica = Replica::new(version(9));
-    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"a", 9)), preempted(9));
+    assert_eq!(one.reply_to(Accept, &put(b"a", 9)), preempted(9));
     assert_eq!(one.read(), (OUT_OF_ORDER, Some(b"a".to_vec())));
 }
 
@@ -306,15 +269,15 @@ fn merged_record_is_neither_overwritten_nor_accepted() {
 #[test]
 fn redundant_repair_keeps_record_accepted() {
     let mut one = Fixture::new();
-    one.reply_to(PeerRequestKind::Write, &put(b"b", 5));
-    one.reply_to(PeerRequestKind::Prepare, &ballot(9));
-    assert_eq!(one.reply_to(PeerRequestKind::Repair, &put(b"a", 4)), WRITTEN);
-    assert_eq!(one.reply_to(PeerRequestKind::Repair, &put(b"b", 5)), WRITTEN);
+    one.reply_to(Write, &put(b"b", 5));
+    one.reply_to(Prepare, &ballot(9));
+    assert_eq!(one.reply_to(Repair, &put(b"a", 4)), WRITTEN);
+    assert_eq!(one.reply_to(Repair, &put(b"b", 5)), WRITTEN);
     assert_eq!(one.read(), (IN_ORDER, Some(b"b".to_vec())));
     // Once a repair has changed the record, later repairs do not restore that mark.
-    one.reply_to(PeerRequestKind::Repair, &put(b"c", 6));
-    one.reply_to(PeerRequestKind::Repair, &put(b"c", 6));
-    one.reply_to(PeerRequestKind::Repair, &put(b"d", 7));
+    one.reply_to(Repair, &put(b"c", 6));
+    one.reply_to(Repair, &put(b"c", 6));
+    one.reply_to(Repair, &put(b"d", 7));
     assert_eq!(one.read(), (OUT_OF_ORDER, Some(b"d".to_vec())));
 }
 
@@ -322,12 +285,12 @@ fn redundant_repair_keeps_record_accepted() {
 fn repair_at_or_above_promise_releases_it() {
     for number in [5, 6] {
         let mut one = Fixture::new();
-        one.reply_to(PeerRequestKind::Prepare, &ballot(5));
+        one.reply_to(Prepare, &ballot(5));
         assert_eq!(one.replica.promise_count(), 1);
-        assert_eq!(one.ask(PeerRequestKind::Repair, &put(b"a", number)), (WRITTEN, Hold::Appended));
+        assert_eq!(one.ask(Repair, &put(b"a", number)), (WRITTEN, Hold::Appended));
         assert_eq!(one.replica.promise_count(), 0, "{number}");
         assert_eq!(one.read(), (IN_ORDER, Some(b"a".to_vec())));
-        let answer = one.reply_to(PeerRequestKind::Accept, &put(b"b", 5));
+        let answer = one.reply_to(Accept, &put(b"b", 5));
         if number == 6 {
             assert_eq!(answer, preempted(6));
         }
@@ -338,8 +301,8 @@ fn repair_at_or_above_promise_releases_it() {
 #[test]
 fn unnumbered_repair_gets_no_answer() {
     let mut one = Fixture::new();
-    let ask = PeerRequest { request: 0, epoch: one.view.epoch(), kind: PeerRequestKind::Repair };
-    assert_eq!(one.handle(ask, &put(b"a", 5)).unwrap().reply, None);
+    let request = PeerRequest { request: 0, epoch: one.view.epoch(), kind: Repair };
+    assert_eq!(one.handle(request, &put(b"a", 5)).unwrap().reply, None);
     assert_eq!(one.read(), (IN_ORDER, Some(b"a".to_vec())));
 }
 
@@ -347,34 +310,30 @@ fn unnumbered_repair_gets_no_answer() {
 #[test]
 fn flushed_ballots_are_refused() {
     let mut one = Fixture::new();
-    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
+    one.reply_to(Prepare, &ballot(5));
     one.store.floor = version(5);
-    assert_eq!(
-        one.reply_to(PeerRequestKind::Accept, &put(b"a", 5)),
-        preempted(5),
-        "though it was promised"
-    );
-    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"a", 6)), ReplyKind::Accepted);
+    assert_eq!(one.reply_to(Accept, &put(b"a", 5)), preempted(5), "though it was promised");
+    assert_eq!(one.reply_to(Accept, &put(b"a", 6)), ReplyKind::Accepted);
     // A version at the flush floor is rejected even without a promise.
     let mut one = Fixture::new();
     one.store.floor = version(8);
-    assert_eq!(one.reply_to(PeerRequestKind::Accept, &put(b"a", 8)), preempted(8));
+    assert_eq!(one.reply_to(Accept, &put(b"a", 8)), preempted(8));
 }
 
 /// A promise is dropped exactly when the key's version reaches it.
 #[test]
 fn promise_lasts_until_a_version_reaches_it() {
     let mut one = Fixture::new();
-    one.reply_to(PeerRequestKind::Prepare, &ballot(5));
-    one.reply_to(PeerRequestKind::Accept, &put(b"a", 4));
-    one.reply_to(PeerRequestKind::Write, &put(b"a", 4));
+    one.reply_to(Prepare, &ballot(5));
+    one.reply_to(Accept, &put(b"a", 4));
+    one.reply_to(Write, &put(b"a", 4));
     assert_eq!(one.replica.promise_count(), 1);
-    one.reply_to(PeerRequestKind::Accept, &put(b"a", 5));
+    one.reply_to(Accept, &put(b"a", 5));
     assert_eq!(one.replica.promise_count(), 0);
-    one.reply_to(PeerRequestKind::Prepare, &ballot(6));
-    one.reply_to(PeerRequestKind::Prepare, &ballot(7));
+    one.reply_to(Prepare, &ballot(6));
+    one.reply_to(Prepare, &ballot(7));
     assert_eq!(one.replica.promise_count(), 1, "a key has one");
-    one.reply_to(PeerRequestKind::Write, &put(b"b", 8));
+    one.reply_to(Write, &put(b"b", 8));
     assert_eq!(one.replica.promise_count(), 0);
 }
 
@@ -384,63 +343,50 @@ fn excess_promises_fold_into_the_floor() {
     let mut one = Fixture::new();
     let keys: Vec<String> = (0..=PROMISE_COUNT_MAX).map(|it| format!("k{it}")).collect();
     let at = |index: usize| Mutation { key: keys[index].as_bytes(), ..ballot(index as u64 + 10) };
-    one.reply_to(PeerRequestKind::Write, &Mutation { version: version(1), ..put(b"v", 0) });
+    one.reply_to(Write, &Mutation { version: version(1), ..put(b"v", 0) });
     for index in 0..PROMISE_COUNT_MAX {
-        assert_eq!(one.reply_to(PeerRequestKind::Prepare, &at(index)), PROMISED);
+        assert_eq!(one.reply_to(Prepare, &at(index)), PROMISED);
     }
     assert_eq!(one.read(), (IN_ORDER, Some(b"v".to_vec())));
-    assert_eq!(
-        one.reply_to(PeerRequestKind::Write, &put(b"w", 2)),
-        ReplyKind::Written { replaced: true }
-    );
-    assert_eq!(one.reply_to(PeerRequestKind::Prepare, &at(PROMISE_COUNT_MAX)), PROMISED);
+    assert_eq!(one.reply_to(Write, &put(b"w", 2)), ReplyKind::Written { replaced: true });
+    assert_eq!(one.reply_to(Prepare, &at(PROMISE_COUNT_MAX)), PROMISED);
     assert_eq!(one.replica.promise_count(), PROMISE_COUNT_MAX);
     // The first promise was dropped, and all versions up to it count as promised.
     let first = Mutation { value: Some(b"v"), ..at(0) };
-    assert_eq!(one.reply_to(PeerRequestKind::Write, &first), preempted(10));
-    assert_eq!(one.reply_to(PeerRequestKind::Write, &put(b"x", 10)), preempted(10));
+    assert_eq!(one.reply_to(Write, &first), preempted(10));
+    assert_eq!(one.reply_to(Write, &put(b"x", 10)), preempted(10));
     assert_eq!(one.read(), (OUT_OF_ORDER, Some(b"w".to_vec())));
-    assert_eq!(
-        one.reply_to(PeerRequestKind::Accept, &Mutation { value: Some(b"v"), ..at(1) }),
-        ReplyKind::Accepted
-    );
+    assert_eq!(one.reply_to(Accept, &Mutation { value: Some(b"v"), ..at(1) }), ReplyKind::Accepted);
 }
 
 /// A replica serves requests only in a serving state and in its own epoch.
 #[test]
 fn replica_serves_only_its_slots_and_epoch() {
-    let kinds = [
-        PeerRequestKind::Read,
-        PeerRequestKind::Write,
-        PeerRequestKind::Repair,
-        PeerRequestKind::Prepare,
-        PeerRequestKind::Accept,
-    ];
     let (epoch, mutation) = (Fixture::new().view.epoch(), put(b"a", 5));
     let refused = |reason| ReplyKind::Refused { epoch, reason };
-    for kind in kinds {
+    for kind in [Read, Write, Repair, Prepare, Accept] {
         let mut one = Fixture::new();
         for replica_state in [ReplicaState::Frozen, ReplicaState::Empty, ReplicaState::Recovering] {
             one.replica_state = replica_state;
             let reason = match replica_state {
                 ReplicaState::Frozen => Reason::Frozen,
                 ReplicaState::Empty => Reason::Empty,
-                _ if matches!(kind, PeerRequestKind::Write | PeerRequestKind::Repair) => continue,
+                _ if matches!(kind, Write | Repair) => continue,
                 _ => Reason::Recovering,
             };
             let answer = one.ask(kind, &mutation);
             assert_eq!(answer, (refused(reason), Hold::Nothing), "{kind:?}");
         }
-        let ask = PeerRequest { request: REQUEST, epoch: epoch + 1, kind };
-        let other = one.handle(ask, &mutation).unwrap().reply.unwrap().kind;
+        let request = PeerRequest { request: REQUEST, epoch: epoch + 1, kind };
+        let other = one.handle(request, &mutation).unwrap().reply.unwrap().kind;
         assert_eq!(other, refused(Reason::Epoch), "{kind:?}");
         assert!(one.store.records.is_empty());
         assert_eq!(one.replica.promise_count(), 0);
     }
     let mut one = Fixture::new();
     one.replica_state = ReplicaState::Recovering;
-    assert_eq!(one.reply_to(PeerRequestKind::Write, &mutation), WRITTEN, "it takes what is new");
-    assert_eq!(one.reply_to(PeerRequestKind::Repair, &put(b"b", 6)), WRITTEN);
+    assert_eq!(one.reply_to(Write, &mutation), WRITTEN, "writes are accepted");
+    assert_eq!(one.reply_to(Repair, &put(b"b", 6)), WRITTEN);
 }
 
 #[test]
@@ -452,10 +398,7 @@ fn replica_rejects_keys_it_does_not_own() {
     for replica_state in [ReplicaState::Serving, ReplicaState::Recovering] {
         one.replica_state = replica_state;
         let refused = ReplyKind::Refused { epoch, reason: Reason::NotMine };
-        assert_eq!(
-            one.reply_to(PeerRequestKind::Write, &Mutation { key: &key, ..put(b"a", 5) }),
-            refused
-        );
+        assert_eq!(one.reply_to(Write, &Mutation { key: &key, ..put(b"a", 5) }), refused);
     }
     assert!(one.store.records.is_empty());
 }
@@ -464,8 +407,8 @@ fn replica_rejects_keys_it_does_not_own() {
 fn clock_request_is_always_served() {
     let mut one = Fixture::new();
     one.replica_state = ReplicaState::Empty;
-    let ask = PeerRequest { request: REQUEST, epoch: 0, kind: PeerRequestKind::Clock };
-    let answer = one.handle(ask, &ballot(0)).unwrap();
+    let request = PeerRequest { request: REQUEST, epoch: 0, kind: PeerRequestKind::Clock };
+    let answer = one.handle(request, &ballot(0)).unwrap();
     assert_eq!(answer.reply, Some(Reply::new(REQUEST, ReplyKind::Clock)));
     assert_eq!((answer.record.is_none(), answer.hold), (true, Hold::Nothing));
 }
@@ -475,12 +418,7 @@ fn clock_request_is_always_served() {
 fn versions_advance_the_clock_unless_too_far() {
     let far = Timestamp::from_wall(WALL + CONFIG.drift_max + Duration::from_millis(1));
     let far = Version { timestamp: far, node: NodeId(2) };
-    for kind in [
-        PeerRequestKind::Write,
-        PeerRequestKind::Repair,
-        PeerRequestKind::Prepare,
-        PeerRequestKind::Accept,
-    ] {
+    for kind in [Write, Repair, Prepare, Accept] {
         let mut one = Fixture::new();
         let drift = ReplyKind::Refused { epoch: one.view.epoch(), reason: Reason::Drift };
         assert_eq!(
@@ -493,36 +431,27 @@ fn versions_advance_the_clock_unless_too_far() {
         assert_eq!(one.clock.latest(), version(5).timestamp, "{kind:?}");
     }
     let mut one = Fixture::new();
-    assert_eq!(
-        one.reply_to(PeerRequestKind::Read, &Mutation { version: far, ..ballot(0) }),
-        IN_ORDER
-    );
-    assert_eq!(one.clock.latest(), Timestamp::ZERO, "what is read has no version yet");
+    assert_eq!(one.reply_to(Read, &Mutation { version: far, ..ballot(0) }), IN_ORDER);
+    assert_eq!(one.clock.latest(), Timestamp::ZERO, "a read does not advance the clock");
 }
 
 /// A store error causes a rejection, and a busy store causes a retry.
 #[test]
 fn store_errors_refuse_and_busy_stores_retry() {
-    for kind in [PeerRequestKind::Write, PeerRequestKind::Repair, PeerRequestKind::Accept] {
+    for kind in [Write, Repair, Accept] {
         let mut one = Fixture::new();
-        one.reply_to(PeerRequestKind::Prepare, &ballot(5));
+        one.reply_to(Prepare, &ballot(5));
         one.store.is_full = true;
         let full = ReplyKind::Refused { epoch: one.view.epoch(), reason: Reason::DiskFull };
         assert_eq!(one.ask(kind, &put(b"a", 6)), (full, Hold::Nothing), "{kind:?}");
         assert_eq!(one.replica.promise_count(), 1, "{kind:?}");
         assert_eq!(one.read(), (IN_ORDER, None));
     }
-    for kind in [
-        PeerRequestKind::Write,
-        PeerRequestKind::Repair,
-        PeerRequestKind::Accept,
-        PeerRequestKind::Prepare,
-        PeerRequestKind::Read,
-    ] {
+    for kind in [Write, Repair, Accept, Prepare, Read] {
         let mut one = Fixture::new();
         one.store.is_busy = true;
-        let ask = PeerRequest { request: REQUEST, epoch: one.view.epoch(), kind };
-        assert_eq!(one.handle(ask, &put(b"a", 5)).unwrap_err(), Busy, "{kind:?}");
+        let request = PeerRequest { request: REQUEST, epoch: one.view.epoch(), kind };
+        assert_eq!(one.handle(request, &put(b"a", 5)).unwrap_err(), Busy, "{kind:?}");
         assert_eq!((one.replica.promise_count(), one.store.promised), (0, Version::ZERO));
     }
 }

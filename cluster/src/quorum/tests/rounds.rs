@@ -1,11 +1,9 @@
 //! The outcome reported for a read-modify-write stays valid however often its round is retried.
 
-use super::kit::{CONFIG, OpResult, is_acknowledged};
 use super::script::{Script, promised, proposed, record};
 use super::*;
-use crate::model::{NodeId, Timestamp, Version};
+use crate::model::{Timestamp, Version};
 use crate::mutation::Mutation;
-use crate::wire::message::{PeerRequestKind, ReplyKind};
 
 /// Starts two appends that share a round. The first has the earlier deadline.
 fn two_in_a_round(script: &mut Script) -> (OpId, OpId) {
@@ -14,16 +12,14 @@ fn two_in_a_round(script: &mut Script) -> (OpId, OpId) {
     // behind it.
     script.reply(1, script::found(), None);
     script.reply(2, script::found(), Some(&record(b"k", b"x", 5)));
-    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare);
+    assert_eq!(script.last().kind, Prepare);
     let early = script.begin(b"k", Level::Linearizable, OperationKind::Change);
     script.run_for(CONFIG.request_timeout / 2);
     let late = script.begin(b"k", Level::Linearizable, OperationKind::Change);
-    script.reply(1, promised(), Some(&record(b"k", b"x", 5)));
-    script.reply(2, promised(), Some(&record(b"k", b"x", 5)));
-    script.reply(1, ReplyKind::Accepted, None);
-    script.reply(2, ReplyKind::Accepted, None);
+    script.reply_majority(promised(), Some(&record(b"k", b"x", 5)));
+    script.reply_majority(ReplyKind::Accepted, None);
     assert!(script.results.contains_key(&before));
-    assert_eq!(script.last().1.kind, PeerRequestKind::Prepare, "the two begin");
+    assert_eq!(script.last().kind, Prepare, "the shared round starts");
     (early, late)
 }
 
@@ -35,9 +31,8 @@ fn possibly_accepted_round_keeps_all_its_changes() {
     let base = record(b"k", b"x", 5);
     let letters = |script: &Script| script.computed_values[&late].clone();
     // Replica 3 accepts the first attempt, and the other two reject it.
-    script.reply(1, promised(), Some(&base));
-    script.reply(2, promised(), Some(&base));
-    let first = script.last().2.clone();
+    script.reply_majority(promised(), Some(&base));
+    let first = script.last().mutation.clone();
     let both = letters(&script);
     assert_eq!(proposed(&first).value, Some(&both[..]));
     script.preempted(1);
@@ -45,28 +40,21 @@ fn possibly_accepted_round_keeps_all_its_changes() {
     script.reply(3, ReplyKind::Accepted, None);
     // The first operation's deadline passes.
     script.now = script.now + CONFIG.request_timeout / 2;
-    script.run_until_sent(PeerRequestKind::Prepare);
-    assert!(
-        matches!(script.results[&early], OpResult::Done(Outcome::Unknown(_))),
-        "{:?}",
-        script.results
-    );
+    script.run_until_sent(Prepare);
+    let result = &script.results[&early];
+    assert!(matches!(result, OpResult::Done(Outcome::Unknown(_))), "{result:?}");
     // The second attempt's majority has not seen the first, and no replica accepts the second.
-    script.reply(1, promised(), Some(&base));
-    script.reply(2, promised(), Some(&base));
-    assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
-    let second = script.last().2.clone();
+    script.reply_majority(promised(), Some(&base));
+    assert_eq!(script.last().kind, Accept);
+    let second = script.last().mutation.clone();
     assert_eq!(proposed(&second).value, Some(&both[..]), "the same again");
     assert!(proposed(&second).version > proposed(&first).version);
-    script.preempted(1);
-    script.preempted(2);
-    script.preempted(3);
+    (1..=3).for_each(|replica| script.preempted(replica));
     // The third majority finds the first attempt.
-    script.run_until_sent(PeerRequestKind::Prepare);
+    script.run_until_sent(Prepare);
     script.reply(1, promised(), Some(&base));
-    let found = Mutation { ..proposed(&first) };
-    script.reply(3, promised(), Some(&found));
-    let third = script.last().2.clone();
+    script.reply(3, promised(), Some(&proposed(&first)));
+    let third = script.last().mutation.clone();
     assert_eq!(proposed(&third).value, Some(&both[..]));
     script.reply(1, ReplyKind::Accepted, None);
     script.reply(3, ReplyKind::Accepted, None);
@@ -81,30 +69,23 @@ fn unapplied_change_is_in_no_later_try() {
     let mut script = Script::new(3);
     let (early, late) = two_in_a_round(&mut script);
     // No replica promises before the first operation's deadline.
-    script.preempted(1);
-    script.preempted(2);
-    script.preempted(3);
+    (1..=3).for_each(|replica| script.preempted(replica));
     script.now = script.now + CONFIG.request_timeout / 2;
-    script.run_until_sent(PeerRequestKind::Prepare);
-    assert!(
-        matches!(script.results[&early], OpResult::Done(Outcome::NotApplied(_))),
-        "{:?}",
-        script.results
-    );
+    script.run_until_sent(Prepare);
+    let result = &script.results[&early];
+    assert!(matches!(result, OpResult::Done(Outcome::NotApplied(_))), "{result:?}");
     let base = record(b"k", b"x", 5);
-    script.reply(1, promised(), Some(&base));
-    script.reply(2, promised(), Some(&base));
+    script.reply_majority(promised(), Some(&base));
     let computed_values = script.computed_values[&late].clone();
     assert_eq!(computed_values.len(), 2, "x and its own letter");
-    assert_eq!(proposed(&script.last().2).value, Some(&computed_values[..]));
-    assert_eq!(script.coordinator.stats().retries, 1, "the first tries are none");
+    assert_eq!(script.last().record().value, Some(&computed_values[..]));
+    assert_eq!(script.coordinator.stats().retries, 1, "first attempts do not count");
 }
 
 /// Makes two replicas without a record promise and accept.
 fn agree(script: &mut Script) {
     for kind in [promised(), ReplyKind::Accepted] {
-        script.reply(1, kind, None);
-        script.reply(2, kind, None);
+        script.reply_majority(kind, None);
     }
 }
 
@@ -131,7 +112,7 @@ fn results_of_one_round_have_rising_versions() {
     assert_eq!(script.coordinator.stats().rounds, 2);
     assert!(written(before) < written(first));
     assert!(written(first) < written(second));
-    assert_eq!(written(second), proposed(&script.last().2).version);
+    assert_eq!(written(second), script.last().record().version);
     assert_eq!(proposed(&script.records[&between]).version, written(first));
 }
 
@@ -140,14 +121,12 @@ fn results_of_one_round_have_rising_versions() {
 fn round_retries_when_reserved_versions_overlap() {
     let mut script = Script::new(3);
     two_in_a_round(&mut script);
-    let ballot = proposed(&script.last().2).version;
+    let ballot = script.last().record().version;
     let version = Version { timestamp: Timestamp(ballot.timestamp.0 - 1), node: NodeId(2) };
     let base = Mutation { version, ..record(b"k", b"x", 5) };
-    script.reply(1, promised(), Some(&base));
-    script.reply(2, promised(), Some(&base));
+    script.reply_majority(promised(), Some(&base));
     assert!(script.computed_values.is_empty());
-    script.run_until_sent(PeerRequestKind::Prepare);
-    script.reply(1, promised(), Some(&base));
-    script.reply(2, promised(), Some(&base));
+    script.run_until_sent(Prepare);
+    script.reply_majority(promised(), Some(&base));
     assert_eq!(script.computed_values.len(), 2);
 }

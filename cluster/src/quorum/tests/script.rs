@@ -1,20 +1,16 @@
 //! A test harness for one coordinator with scripted replica replies.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::Arc;
 
-use rkyv::util::AlignedVec;
-
-use super::kit::{CONFIG, OpResult, value};
+use super::kit::{read_log, value};
 use super::*;
 use crate::hlc::HybridClock;
 use crate::model::{Timestamp, Version};
-use crate::mutation::{self, Draft, Mutation};
-use crate::time::{Instant, Now, WallTime};
+use crate::mutation::{self, Mutation};
+use crate::time::{Instant, Now};
 use crate::token::Slot;
-use crate::topology::Topology;
 use crate::topology::tests::topology;
-use crate::wire::message::{PeerRequest, PeerRequestKind, Reason, Reply, ReplyKind};
+use crate::wire::message::{PeerRequest, Reply};
 
 /// The letters that read-modify-writes append.
 const LETTERS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -22,11 +18,25 @@ const LETTERS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 /// Maximum number of timeouts handled in one call.
 const TICKS_MAX: usize = 10_000;
 
+/// A request that the coordinator has sent.
+pub(super) struct SentRequest {
+    pub(super) to: Vec<NodeId>,
+    pub(super) id: u64,
+    pub(super) kind: PeerRequestKind,
+    pub(super) mutation: Archive,
+}
+
+impl SentRequest {
+    pub(super) fn record(&self) -> Mutation<'_> {
+        proposed(&self.mutation)
+    }
+}
+
 pub(super) struct Script {
     pub(super) coordinator: Coordinator,
     pub(super) now: Instant,
     /// All requests, oldest first.
-    pub(super) asked: Vec<(Vec<NodeId>, PeerRequest, Archive)>,
+    pub(super) asked: Vec<SentRequest>,
     pub(super) results: BTreeMap<OpId, OpResult>,
     /// The last value that the driver computed for each read-modify-write.
     pub(super) computed_values: BTreeMap<OpId, Vec<u8>>,
@@ -34,7 +44,7 @@ pub(super) struct Script {
     pub(super) records: BTreeMap<OpId, Archive>,
     pub(super) logged: Vec<Archive>,
     /// Pending clock requests, as node and request ID. They are answered immediately unless
-    /// `clocks_are_silent` is set.
+    /// `holds_clock_queries` is set.
     pub(super) clocks_asked: Vec<(NodeId, u64)>,
     pub(super) clocks_are_silent: bool,
     /// The key of each operation, and its letter.
@@ -92,10 +102,7 @@ impl Script {
     }
 
     pub(super) fn view(&mut self, topology: Topology) {
-        let topology = Arc::new(topology);
-        let placement = Arc::new(Placement::new(&topology));
-        let now = self.now();
-        self.coordinator.on_view(now, View::new(topology, placement, Some(NodeId(1))));
+        self.coordinator.on_view(self.now(), view_of(topology));
         self.drain();
     }
 
@@ -103,20 +110,27 @@ impl Script {
     pub(super) fn reach(&mut self, numbers: &[u16]) {
         let mut view = View::clone(self.coordinator.view().unwrap());
         view.reachable = numbers.iter().map(|number| NodeId(*number)).collect();
-        let now = self.now();
-        self.coordinator.on_view(now, view);
+        self.coordinator.on_view(self.now(), view);
         self.drain();
     }
 
-    /// Makes a node unreachable.
+    /// Fails the outstanding requests to a node, without changing the view.
     pub(super) fn lose(&mut self, number: u16) {
-        let now = self.now();
-        self.coordinator.on_lost(now, NodeId(number));
+        self.coordinator.on_lost(self.now(), NodeId(number));
         self.drain();
     }
 
     pub(super) fn begin(&mut self, key: &[u8], level: Level, work: OperationKind) -> OpId {
-        let now = self.now();
+        self.begin_at(self.now(), key, level, work)
+    }
+
+    pub(super) fn begin_at(
+        &mut self,
+        now: Now,
+        key: &[u8],
+        level: Level,
+        work: OperationKind,
+    ) -> OpId {
         let op = self.coordinator.begin(now, ClientId(0), Slot::of(key).first(), key, level, work);
         let letter = LETTERS[self.letters.len() % LETTERS.len()];
         self.letters.insert(op, (key.to_vec(), letter));
@@ -136,7 +150,8 @@ impl Script {
                     self.clocks_asked.extend(to.iter().map(|node| (*node, ask.request)));
                 }
                 CoordinatorOutput::Send { to, ask, mutation, .. } => {
-                    self.asked.push((to.to_vec(), ask, mutation));
+                    let PeerRequest { request, kind, .. } = ask;
+                    self.asked.push(SentRequest { to: to.to_vec(), id: request, kind, mutation });
                 }
                 CoordinatorOutput::Record { op, record } => {
                     self.records.extend(record.clone().map(|record| (op, record)));
@@ -152,14 +167,7 @@ impl Script {
                 }
                 CoordinatorOutput::Log { mutation, .. } => self.logged.push(mutation),
                 CoordinatorOutput::CatchUp { peer, from } => {
-                    let at = usize::try_from(from).unwrap() - 1;
-                    let entries: Vec<_> =
-                        self.logged[at..].iter().take(LogSlice::COUNT_MAX).collect();
-                    let next = from + entries.len() as u64;
-                    let is_last = at + entries.len() == self.logged.len();
-                    let entries = entries.into_iter().map(|it| AlignedVec::clone(it)).collect();
-                    let slice = LogSlice { entries, next, lost_count: 0, is_last };
-                    self.coordinator.on_log_read(now, peer, &slice);
+                    self.coordinator.on_log_read(now, peer, &read_log(&self.logged, from));
                 }
                 CoordinatorOutput::Done { op, outcome } => {
                     self.results.insert(op, OpResult::Done(outcome));
@@ -173,17 +181,25 @@ impl Script {
         }
     }
 
-    /// Replies to a clock request.
     pub(super) fn reply_clock(&mut self, node: NodeId, request: u64, wall: WallTime) {
-        let (now, kind) = (self.now(), ReplyKind::Clock);
-        self.coordinator.on_heard(now, node, wall);
-        self.coordinator.on_reply(now, node, Reply::new(request, kind), None);
-        self.drain();
+        self.coordinator.on_heard(self.now(), node, wall);
+        self.answer(node.0, request, ReplyKind::Clock, None);
     }
 
-    /// Returns the latest request.
-    pub(super) fn last(&self) -> &(Vec<NodeId>, PeerRequest, Archive) {
+    pub(super) fn last(&self) -> &SentRequest {
         self.asked.last().unwrap()
+    }
+
+    /// Checks the kind and the receivers of the latest request.
+    #[track_caller]
+    pub(super) fn assert_sent(&self, kind: PeerRequestKind, to: &[u16]) {
+        let receivers: Vec<u16> = self.last().to.iter().map(|node| node.0).collect();
+        assert_eq!((self.last().kind, &receivers[..]), (kind, to));
+    }
+
+    /// Returns the first sync log entry that a peer has missed.
+    pub(super) fn lag(&self, peer: u16) -> Option<u64> {
+        self.coordinator.lags().find(|(node, _)| node.0 == peer).map(|(_, lag)| lag.from)
     }
 
     /// Replies to a request on behalf of a node.
@@ -194,20 +210,23 @@ impl Script {
         kind: ReplyKind,
         record: Option<&Mutation<'_>>,
     ) {
-        let now = self.now();
-        self.coordinator.on_reply(now, NodeId(from), Reply::new(request, kind), record);
+        self.coordinator.on_reply(self.now(), NodeId(from), Reply::new(request, kind), record);
         self.drain();
     }
 
     /// Replies to the latest request on behalf of a node.
     pub(super) fn reply(&mut self, from: u16, kind: ReplyKind, record: Option<&Mutation<'_>>) {
-        let request = self.last().1.request;
-        self.answer(from, request, kind, record);
+        self.answer(from, self.last().id, kind, record);
+    }
+
+    /// Sends the same reply to the latest request from nodes 1 and 2.
+    pub(super) fn reply_majority(&mut self, kind: ReplyKind, record: Option<&Mutation<'_>>) {
+        (1..=2).for_each(|from| self.reply(from, kind, record));
     }
 
     /// Preempts the latest attempt with a higher promise.
     pub(super) fn preempted(&mut self, from: u16) {
-        let by = mutation::access(&self.last().2).unwrap().version;
+        let by = self.last().record().version;
         self.reply(from, ReplyKind::Preempted { by: by.into() }, None);
     }
 
@@ -215,18 +234,20 @@ impl Script {
         self.reply(from, ReplyKind::Refused { epoch: 0, reason }, None);
     }
 
+    fn tick(&mut self, at: Instant) {
+        self.now = self.now.max(at);
+        self.coordinator.handle_timeout(self.now());
+        self.drain();
+    }
+
     /// Runs timers until the coordinator sends a request of this kind.
     pub(super) fn run_until_sent(&mut self, kind: PeerRequestKind) {
         let before = self.asked.len();
         let mut ticks = 0;
-        while !self.asked[before..].iter().any(|(_, ask, _)| ask.kind == kind) {
+        while !self.asked[before..].iter().any(|sent| sent.kind == kind) {
             ticks += 1;
-            assert!(ticks < TICKS_MAX, "it is asked at some time");
-            let at = self.coordinator.poll_timeout().expect("an operation is in flight");
-            self.now = self.now.max(at);
-            let now = self.now();
-            self.coordinator.handle_timeout(now);
-            self.drain();
+            assert!(ticks < TICKS_MAX, "no {kind:?} request was sent");
+            self.tick(self.coordinator.poll_timeout().expect("an operation is in flight"));
         }
     }
 
@@ -235,11 +256,8 @@ impl Script {
         let mut ticks = 0;
         while let Some(at) = self.coordinator.poll_timeout().filter(|at| *at <= until) {
             ticks += 1;
-            assert!(ticks < TICKS_MAX, "what is due is done");
-            self.now = self.now.max(at);
-            let now = self.now();
-            self.coordinator.handle_timeout(now);
-            self.drain();
+            assert!(ticks < TICKS_MAX, "a timeout stays due after it was handled");
+            self.tick(at);
         }
         self.now = until;
     }

@@ -2,21 +2,12 @@
 
 use std::time::Duration;
 
-use super::kit::{CONFIG, OpResult, is_acknowledged, text};
 use super::script::{Script, found, promised, record};
 use super::*;
 use crate::model::{Timestamp, Version};
-use crate::mutation::Draft;
-use crate::wire::message::{PeerRequestKind, Reason, ReplyKind};
-
-const WRITTEN: ReplyKind = ReplyKind::Written { replaced: false };
 
 fn write(script: &mut Script, value: &[u8]) -> OpId {
-    script.begin(b"k", Level::Quorum, OperationKind::Write(Draft::new(b"k", Some(value), None)))
-}
-
-fn lag(script: &Script) -> Option<u64> {
-    script.coordinator.lags().find(|(peer, _)| *peer == NodeId(3)).map(|(_, missed)| missed.from)
+    script.begin(b"k", Level::Quorum, write_op(b"k", value))
 }
 
 /// A stalled replica delays no write and catches up completely when it resumes.
@@ -29,7 +20,7 @@ fn paused_replica_delays_nothing_and_catches_up() {
         let op = write(&mut script, &[7; 100]);
         count_max = count_max.max(script.coordinator.op_count());
         bytes_max = bytes_max.max(script.coordinator.op_bytes());
-        let request = script.last().1.request;
+        let request = script.last().id;
         script.answer(1, request, WRITTEN, None);
         script.answer(2, request, WRITTEN, None);
         assert!(is_acknowledged(&script.results[&op]), "{number}: {:?}", script.results[&op]);
@@ -41,19 +32,16 @@ fn paused_replica_delays_nothing_and_catches_up() {
     assert!(bytes_max <= 1_000, "{bytes_max} bytes in flight");
     // The replica resumes and confirms every write that it receives.
     let mut resent = 0;
-    while lag(&script).is_some() {
-        let asked = std::mem::take(&mut script.asked);
-        for (_, ask, _) in
-            asked.into_iter().filter(|(_, ask, _)| ask.kind == PeerRequestKind::Repair)
-        {
+    while script.lag(3).is_some() {
+        for repair in std::mem::take(&mut script.asked).iter().filter(|it| it.kind == Repair) {
             resent += 1;
-            script.answer(3, ask.request, WRITTEN, None);
+            script.answer(3, repair.id, WRITTEN, None);
         }
         script.run_for(Duration::from_millis(1));
     }
     script.run_for(CONFIG.request_timeout * 2);
-    assert_eq!((lag(&script), script.logged.len()), (None, WRITE_COUNT));
-    assert!(resent >= WRITE_COUNT - 128, "{resent} of {WRITE_COUNT} were fed");
+    assert_eq!((script.lag(3), script.logged.len()), (None, WRITE_COUNT));
+    assert!(resent >= WRITE_COUNT - 128, "{resent} of {WRITE_COUNT} were resent");
 }
 
 /// A write that is confirmed late is not missed, but a rejected one is.
@@ -61,22 +49,20 @@ fn paused_replica_delays_nothing_and_catches_up() {
 fn refused_write_is_missed_but_late_is_not() {
     let mut script = Script::new(3);
     let op = write(&mut script, b"one");
-    let request = script.last().1.request;
-    script.reply(1, WRITTEN, None);
-    script.reply(2, WRITTEN, None);
+    let request = script.last().id;
+    script.reply_majority(WRITTEN, None);
     assert!(is_acknowledged(&script.results[&op]));
     assert_eq!((script.coordinator.op_count(), script.coordinator.op_bytes()), (0, 0));
     script.answer(3, request, WRITTEN, None);
     script.run_for(CONFIG.request_timeout * 2);
-    assert_eq!(lag(&script), None);
+    assert_eq!(script.lag(3), None);
 
     for reason in [Reason::Epoch, Reason::DiskFull] {
         let mut script = Script::new(3);
         write(&mut script, b"one");
-        script.reply(1, WRITTEN, None);
-        script.reply(2, WRITTEN, None);
+        script.reply_majority(WRITTEN, None);
         script.refuse(3, reason);
-        assert_eq!(lag(&script), Some(1), "{reason:?}");
+        assert_eq!(script.lag(3), Some(1), "{reason:?}");
     }
 }
 
@@ -87,23 +73,22 @@ fn unconfirmed_write_counts_as_missed() {
         let mut script = Script::new(3);
         for value in [b"one", b"two"] {
             write(&mut script, value);
-            script.reply(1, WRITTEN, None);
-            script.reply(2, WRITTEN, None);
+            script.reply_majority(WRITTEN, None);
             if value == b"one" {
                 script.reply(3, WRITTEN, None);
             }
         }
-        assert_eq!(lag(&script), None);
-        let request = script.last().1.request;
+        assert_eq!(script.lag(3), None);
+        let request = script.last().id;
         if is_lost {
             script.lose(3);
         } else {
             script.run_for(CONFIG.request_timeout);
         }
-        assert_eq!(lag(&script), Some(2), "from its place in the log on");
+        assert_eq!(script.lag(3), Some(2), "catch-up starts at the second write");
         // Later replies are ignored.
         script.answer(3, request, WRITTEN, None);
-        assert_eq!(lag(&script), Some(2));
+        assert_eq!(script.lag(3), Some(2));
     }
 }
 
@@ -113,18 +98,16 @@ fn unconfirmed_round_result_counts_as_missed() {
     for is_confirmed in [false, true] {
         let mut script = Script::new(3);
         let op = script.begin(b"k", Level::Linearizable, OperationKind::Change);
-        script.reply(1, promised(), None);
-        script.reply(2, promised(), None);
-        assert_eq!(script.last().1.kind, PeerRequestKind::Accept);
-        script.reply(1, ReplyKind::Accepted, None);
-        script.reply(2, ReplyKind::Accepted, None);
+        script.reply_majority(promised(), None);
+        assert_eq!(script.last().kind, Accept);
+        script.reply_majority(ReplyKind::Accepted, None);
         assert!(is_acknowledged(&script.results[&op]));
         assert_eq!((script.coordinator.op_count(), script.coordinator.op_bytes()), (0, 0));
         if is_confirmed {
             script.reply(3, ReplyKind::Accepted, None);
         }
         script.run_for(CONFIG.request_timeout * 2);
-        assert_eq!(lag(&script), (!is_confirmed).then_some(1));
+        assert_eq!(script.lag(3), (!is_confirmed).then_some(1));
     }
 }
 
@@ -133,29 +116,25 @@ fn unconfirmed_round_result_counts_as_missed() {
 fn late_stale_answer_triggers_read_repair() {
     let mut script = Script::new(3);
     let op = script.begin(b"k", Level::Quorum, OperationKind::Read);
-    let request = script.last().1.request;
+    let request = script.last().id;
     let (new, old) = (record(b"k", b"new", 9), record(b"k", b"old", 5));
-    script.reply(1, found(), Some(&new));
-    script.reply(2, found(), Some(&new));
+    script.reply_majority(found(), Some(&new));
     assert_eq!(script.results[&op], text("new"));
     assert_eq!((script.coordinator.op_count(), script.coordinator.op_bytes()), (0, 0));
     script.answer(3, request, found(), Some(&old));
-    let (to, ask, mutation) = script.last();
-    assert_eq!((&to[..], ask.kind), (&[NodeId(3)][..], PeerRequestKind::Repair));
-    assert_eq!(script::proposed(mutation), new);
+    script.assert_sent(Repair, &[3]);
+    assert_eq!(script.last().record(), new);
 }
 
 #[test]
 fn late_newer_reply_repairs_other_replicas() {
     let mut script = Script::new(3);
     script.begin(b"k", Level::Quorum, OperationKind::Read);
-    let request = script.last().1.request;
+    let request = script.last().id;
     let old = record(b"k", b"old", 5);
-    script.reply(1, found(), Some(&old));
-    script.reply(2, found(), Some(&old));
+    script.reply_majority(found(), Some(&old));
     script.answer(3, request, found(), Some(&record(b"k", b"new", 9)));
-    let (to, ask, _) = script.last();
-    assert_eq!((&to[..], ask.kind), (&[NodeId(1), NodeId(2)][..], PeerRequestKind::Repair));
+    script.assert_sent(Repair, &[1, 2]);
 }
 
 #[test]
@@ -163,7 +142,7 @@ fn in_flight_operations_are_bounded_in_bytes() {
     let mut script = Script::new(3);
     let value = vec![7; CONFIG.op_bytes_max / 4];
     let ops: Vec<OpId> = (0..5).map(|_| write(&mut script, &value)).collect();
-    let refused = OpResult::Done(Outcome::NotApplied(Why::Overloaded));
+    let refused = not_applied(Why::Overloaded);
     assert_eq!(script.results.get(&ops[2]), None);
     assert_eq!(script.results.get(&ops[3]), Some(&refused));
     assert_eq!(script.results.get(&ops[4]), Some(&refused));
@@ -180,13 +159,13 @@ fn in_flight_operations_are_bounded_in_bytes() {
     assert!(script.results.contains_key(&read));
     assert_eq!(script.coordinator.op_bytes(), 0);
     let alone = write(&mut script, &large);
-    assert_eq!(script.results.get(&alone), None, "one that is alone may be larger");
+    assert_eq!(script.results.get(&alone), None, "a sole operation may exceed the limit");
 }
 
 /// Runs a read that two matching replies decide. Returns its request ID.
 fn decided_read(script: &mut Script, key: &[u8], value: &[u8]) -> u64 {
     let op = script.begin(key, Level::Quorum, OperationKind::Read);
-    let (request, new) = (script.last().1.request, record(key, value, 9));
+    let (request, new) = (script.last().id, record(key, value, 9));
     script.answer(1, request, found(), Some(&new));
     script.answer(2, request, found(), Some(&new));
     assert_eq!(script.results[&op], OpResult::Value(Some(value.to_vec())));
@@ -233,8 +212,7 @@ fn read_repair_lasts_until_the_deadline() {
     // This read sets a timer, so that the coordinator learns the time.
     script.begin(b"k", Level::Quorum, OperationKind::Read);
     script.run_for(CONFIG.request_timeout / 4);
-    let now = script.now();
-    script.coordinator.handle_timeout(now);
+    script.coordinator.handle_timeout(script.now());
     assert!(!is_repaired(&mut script, b"k", early));
     assert!(is_repaired(&mut script, b"k", late));
 }
@@ -245,17 +223,15 @@ fn read_at_one_repairs_each_late_replica() {
     let mut script = Script::new(3);
     let mut view = View::clone(script.coordinator.view().unwrap());
     view.serves = false;
-    let now = script.now();
-    script.coordinator.on_view(now, view);
+    script.coordinator.on_view(script.now(), view);
     let op = script.begin(b"k", Level::One, OperationKind::Read);
-    assert_eq!(script.last().0.len(), 3, "others are asked");
-    let request = script.last().1.request;
+    assert_eq!(script.last().to.len(), 3, "others are asked");
+    let request = script.last().id;
     script.answer(2, request, found(), Some(&record(b"k", b"new", 9)));
     assert_eq!(script.results[&op], text("new"));
     for late in [1, 3] {
         script.answer(late, request, found(), Some(&record(b"k", b"old", 5)));
-        let (to, ask, _) = script.last();
-        assert_eq!((&to[..], ask.kind), (&[NodeId(late)][..], PeerRequestKind::Repair));
+        script.assert_sent(Repair, &[late]);
     }
 }
 
@@ -263,12 +239,10 @@ fn read_at_one_repairs_each_late_replica() {
 fn empty_read_is_not_retained() {
     let mut script = Script::new(3);
     let op = script.begin(b"k", Level::Quorum, OperationKind::Read);
-    let request = script.last().1.request;
-    script.reply(1, found(), None);
-    script.reply(2, found(), None);
+    let request = script.last().id;
+    script.reply_majority(found(), None);
     assert_eq!(script.results[&op], OpResult::Value(None));
-    let now = script.now();
-    script.coordinator.handle_timeout(now);
+    script.coordinator.handle_timeout(script.now());
     assert!(!is_repaired(&mut script, b"k", request));
 }
 
@@ -277,12 +251,11 @@ fn empty_read_is_not_retained() {
 fn late_preemption_advances_the_clock() {
     let mut script = Script::new(3);
     write(&mut script, b"one");
-    let request = script.last().1.request;
-    script.reply(1, WRITTEN, None);
-    script.reply(2, WRITTEN, None);
+    let request = script.last().id;
+    script.reply_majority(WRITTEN, None);
     let larger = Timestamp::from_wall(script.now().wall + CONFIG.drift_max);
     let by = Version { timestamp: larger, node: NodeId(9) };
     script.answer(3, request, ReplyKind::Preempted { by: by.into() }, None);
-    assert_eq!(lag(&script), Some(1), "it does not hold it");
+    assert_eq!(script.lag(3), Some(1), "it does not hold it");
     assert_eq!(script.coordinator.clock_mut().latest(), larger);
 }

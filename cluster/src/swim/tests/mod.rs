@@ -9,6 +9,7 @@ use super::roster::LiveDigest;
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
+const AT: Instant = Instant::ZERO;
 const CLUSTER: u64 = 1;
 
 fn address(id: u64) -> SocketAddr {
@@ -25,15 +26,13 @@ fn alone(config: Config) -> Swim {
     Swim::new(config, own, 7, Instant::ZERO)
 }
 
+fn header(sender: Member) -> Header {
+    let live_digest = LiveDigest::default();
+    Header { cluster: CLUSTER, sender, started: sender.run, epoch: 0, live_digest }
+}
+
 fn packet(sender: Member, body: Body, claims: &[Member]) -> Vec<u8> {
-    let header = Header {
-        cluster: CLUSTER,
-        sender,
-        started: sender.run,
-        epoch: 0,
-        live_digest: LiveDigest::default(),
-    };
-    let mut writer = Writer::new(&header, body, usize::MAX);
+    let mut writer = Writer::new(&header(sender), body, usize::MAX);
     for claim in claims {
         assert!(writer.push(&Claim { member: *claim, by: sender.id }));
     }
@@ -46,6 +45,11 @@ fn outputs(swim: &mut Swim) -> Vec<SwimOutput> {
 
 fn datagram(swim: &mut Swim, now: Instant, bytes: &[u8]) -> Vec<SwimOutput> {
     swim.handle(now, Input::Datagram { from: address(2), sender: Sender::Unproven, bytes });
+    outputs(swim)
+}
+
+fn exchange(swim: &mut Swim, now: Instant, bytes: &[u8]) -> Vec<SwimOutput> {
+    swim.handle(now, Input::Exchange { bytes, sender: Sender::Unproven });
     outputs(swim)
 }
 
@@ -64,8 +68,6 @@ fn sent(outputs: &[SwimOutput]) -> Vec<(SocketAddr, Packet)> {
     });
     datagrams.collect()
 }
-
-const AT: Instant = Instant::ZERO;
 
 #[test]
 fn ping_adds_sender_and_is_acked() {
@@ -88,7 +90,6 @@ fn ping_for_a_predecessor_is_ignored() {
     assert_eq!(sent(&outputs), []);
 }
 
-/// A node immediately refutes a suspicion of itself with a higher incarnation.
 #[test]
 fn own_suspicion_is_refuted_immediately() {
     let mut swim = alone(Config::lan());
@@ -126,7 +127,7 @@ fn highest_run_is_refuted_by_incarnation() {
         let forged = Member { run, ..member(1, State::Dead, 3) };
         let bytes = packet(member(2, State::Alive, 0), Body::Gossip, &[forged]);
         let emitted = sent(&datagram(&mut swim, Instant::ZERO, &bytes));
-        let me = emitted.first().expect("others can read it").1.header.sender;
+        let me = emitted.first().expect("a refutation is sent").1.header.sender;
         assert_eq!((me.incarnation, me.run), (expected.0, run + expected.1));
         assert!(me.rank() > forged.rank());
     }
@@ -154,14 +155,7 @@ fn death_of_unknown_member_is_ignored() {
     let claims = [member(3, State::Dead, 0), member(4, State::Left, 0)];
     let two = member(2, State::Alive, 0);
     datagram(&mut swim, AT, &packet(two, Body::Gossip, &claims));
-    swim.handle(
-        AT,
-        Input::Exchange {
-            sender: Sender::Unproven,
-            bytes: &packet(two, Body::ExchangeReply, &claims),
-        },
-    );
-    outputs(&mut swim);
+    exchange(&mut swim, AT, &packet(two, Body::ExchangeReply, &claims));
     assert_eq!(swim.members().count(), 2);
 }
 
@@ -171,8 +165,7 @@ fn request_has_one_reply_and_a_reply_none() {
     let two = member(2, State::Alive, 0);
     for (body, reply_count) in [(Body::ExchangeRequest, 1), (Body::ExchangeReply, 0)] {
         let bytes = packet(two, body, &[member(3, State::Alive, 0)]);
-        swim.handle(AT, Input::Exchange { sender: Sender::Unproven, bytes: &bytes });
-        let outputs = outputs(&mut swim);
+        let outputs = exchange(&mut swim, AT, &bytes);
         let replies = outputs.iter().filter(|it| matches!(it, SwimOutput::Exchange { .. }));
         assert_eq!(replies.count(), reply_count);
         assert_eq!(sent(&outputs), []);
@@ -209,14 +202,7 @@ fn forgotten_member_returns_only_by_refuting() {
     assert!(outputs(&mut swim).contains(&SwimOutput::Forgotten(MemberId(3))));
     let answers = sent(&datagram(&mut swim, now, &packet(two, Body::Gossip, &[three])));
     assert_eq!(answers[0].1.claims[0].member, dead);
-    swim.handle(
-        now,
-        Input::Exchange {
-            sender: Sender::Unproven,
-            bytes: &packet(two, Body::ExchangeReply, &[three]),
-        },
-    );
-    outputs(&mut swim);
+    exchange(&mut swim, now, &packet(two, Body::ExchangeReply, &[three]));
     assert_eq!(swim.member(MemberId(3)), None);
     // The node receives the claim about itself and supersedes it.
     let ping = Body::Ping { target: MemberId(1), nonce: 5 };
@@ -234,14 +220,7 @@ fn death_in_an_exchange_becomes_a_suspicion() {
     let (two, three) = (member(2, State::Alive, 0), member(3, State::Alive, 0));
     datagram(&mut swim, AT, &packet(two, Body::Gossip, &[three]));
     let dead = Member { state: State::Dead, ..three };
-    swim.handle(
-        AT,
-        Input::Exchange {
-            sender: Sender::Unproven,
-            bytes: &packet(two, Body::ExchangeReply, &[dead]),
-        },
-    );
-    let outputs = outputs(&mut swim);
+    let outputs = exchange(&mut swim, AT, &packet(two, Body::ExchangeReply, &[dead]));
     let suspect = Member { state: State::Suspect, ..three };
     assert_eq!(changes(&outputs), [suspect]);
     let emitted = sent(&outputs);
@@ -249,7 +228,6 @@ fn death_in_an_exchange_becomes_a_suspicion() {
     assert_eq!(emitted[0].1.claims[0].member, suspect);
 }
 
-/// A new run supersedes all claims about the old one, at any address.
 #[test]
 fn new_run_wins_at_any_address() {
     let mut swim = alone(Config::lan());
@@ -263,7 +241,6 @@ fn new_run_wins_at_any_address() {
     assert_eq!(swim.member(MemberId(2)), Some(&new));
 }
 
-/// An epoch is reported once, and only if it is newer.
 #[test]
 fn newer_epoch_is_reported_once() {
     let mut swim = alone(Config::lan());
@@ -271,13 +248,7 @@ fn newer_epoch_is_reported_once() {
     let sender = member(2, State::Alive, 0);
     let mut emitted = Vec::new();
     for epoch in [4, 5, 6, 6, 5, 9] {
-        let header = Header {
-            cluster: CLUSTER,
-            sender,
-            started: sender.run,
-            epoch,
-            live_digest: LiveDigest::default(),
-        };
+        let header = Header { epoch, ..header(sender) };
         let bytes = Writer::new(&header, Body::Gossip, 1_000).finish();
         emitted.extend(datagram(&mut swim, AT, &bytes).into_iter().filter_map(|it| match it {
             SwimOutput::Epoch { from, epoch } => Some((from, epoch)),
@@ -294,22 +265,11 @@ fn newer_epoch_is_reported_once() {
 fn foreign_or_misrouted_packets_are_ignored() {
     let mut swim = alone(Config::lan());
     let sender = member(2, State::Alive, 0);
-    let header = Header {
-        cluster: CLUSTER + 1,
-        sender,
-        started: sender.run,
-        epoch: 9,
-        live_digest: LiveDigest::default(),
-    };
+    let header = Header { cluster: CLUSTER + 1, epoch: 9, ..header(sender) };
     let foreign = Writer::new(&header, Body::Gossip, 1_000).finish();
     assert_eq!(datagram(&mut swim, AT, &foreign), []);
-    let exchange = packet(sender, Body::ExchangeRequest, &[]);
-    assert_eq!(datagram(&mut swim, AT, &exchange), []);
-    swim.handle(
-        AT,
-        Input::Exchange { sender: Sender::Unproven, bytes: &packet(sender, Body::Gossip, &[]) },
-    );
-    assert_eq!(outputs(&mut swim), []);
+    assert_eq!(datagram(&mut swim, AT, &packet(sender, Body::ExchangeRequest, &[])), []);
+    assert_eq!(exchange(&mut swim, AT, &packet(sender, Body::Gossip, &[])), []);
     assert_eq!(swim.stats().foreign_packet_count, 1);
     assert_eq!(swim.stats().bad_packet_count, 2);
     assert_eq!(swim.members().count(), 1);
@@ -357,7 +317,7 @@ fn leaving_node_announces_it_and_stops() {
         swim.handle(at, Input::Timeout);
         outputs(&mut swim);
         rounds += 1;
-        assert!(rounds < 20, "it falls silent");
+        assert!(rounds < 20, "the node stops sending");
     }
 }
 
@@ -370,11 +330,7 @@ fn full_member_list_evicts_dead_members() {
         packet(two, Body::ExchangeReply, &claims)
     };
     let count = MEMBERS_MAX as u64;
-    swim.handle(
-        AT,
-        Input::Exchange { sender: Sender::Unproven, bytes: &flood(3..count + 1_003, State::Alive) },
-    );
-    outputs(&mut swim);
+    exchange(&mut swim, AT, &flood(3..count + 1_003, State::Alive));
     assert_eq!(swim.members().count(), MEMBERS_MAX + 1);
     assert_eq!(swim.stats().refused_member_count, 1_001);
     let left = packet(two, Body::Gossip, &[member(3, State::Left, 0)]);
@@ -408,7 +364,6 @@ fn node_that_is_its_own_seed_is_alone() {
     // The node receives its own packet through another of its addresses.
     swim.handle(AT, Input::Join(&[address(5)]));
     let Some(SwimOutput::Exchange { bytes, .. }) = swim.poll_output() else { panic!("no request") };
-    swim.handle(AT, Input::Exchange { sender: Sender::Unproven, bytes: &bytes });
-    assert_eq!(outputs(&mut swim), []);
+    assert_eq!(exchange(&mut swim, AT, &bytes), []);
     assert_eq!(swim.members().count(), 1);
 }

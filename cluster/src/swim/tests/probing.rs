@@ -7,14 +7,7 @@ fn with_members(last: u64) -> (Swim, Instant) {
     let mut swim = alone(Config::lan());
     let claims: Vec<Member> = (3..=last).map(|id| member(id, State::Alive, 0)).collect();
     let two = member(2, State::Alive, 0);
-    swim.handle(
-        AT,
-        Input::Exchange {
-            sender: Sender::Unproven,
-            bytes: &packet(two, Body::ExchangeReply, &claims),
-        },
-    );
-    outputs(&mut swim);
+    exchange(&mut swim, AT, &packet(two, Body::ExchangeReply, &claims));
     assert_eq!(swim.members().count() as u64, last);
     (swim, AT)
 }
@@ -33,7 +26,7 @@ fn next(
             return sent;
         }
     }
-    panic!("it never comes");
+    panic!("no matching packet was sent");
 }
 
 fn is_ping(body: &Body) -> bool {
@@ -46,12 +39,11 @@ fn unresponsive_member_is_probed_indirectly_then_suspected() {
     let (mut swim, mut now) = with_members(5);
     let first = next(&mut swim, &mut now, is_ping);
     let (target, ping) = (first[0].0, first[0].1.body);
-    let Body::Ping { target: id, .. } = ping else { panic!("a ping") };
+    let Body::Ping { target: id, .. } = ping else { panic!("expected a ping") };
     let second = next(&mut swim, &mut now, is_ping);
     assert_eq!((second[0].0, second[0].1.body), (target, ping));
-    let asked: Vec<_> = second[1..].iter().map(|(to, it)| (*to, it.body)).collect();
-    assert_eq!(asked.len(), 3);
-    for (to, body) in asked {
+    assert_eq!(second[1..].len(), 3);
+    for &(to, Packet { body, .. }) in &second[1..] {
         assert_ne!(to, target);
         assert!(matches!(body, Body::PingReq { target, .. } if target == id));
     }
@@ -59,7 +51,7 @@ fn unresponsive_member_is_probed_indirectly_then_suspected() {
     assert_eq!((emitted[0].0, emitted[0].1.claims[0].member.state), (target, State::Suspect));
     assert_eq!(emitted[0].1.claims[0].by, MemberId(1));
     let again = next(&mut swim, &mut now, |it| *it == Body::Correction);
-    assert!(again.iter().any(|(to, _)| *to == target), "it may have been lost");
+    assert!(again.iter().any(|(to, _)| *to == target), "the notification is repeated");
     assert_eq!(swim.member(id).unwrap().state, State::Suspect);
     // None of the intermediaries replied, so this node may be the unhealthy one.
     assert_eq!(swim.local_health(), 3);
@@ -88,7 +80,7 @@ fn nack_clears_self_and_ack_ends_probe() {
 fn foreign_ack_is_ignored() {
     let (mut swim, mut now) = with_members(2);
     let ping = next(&mut swim, &mut now, is_ping);
-    let Body::Ping { nonce, .. } = ping[0].1.body else { panic!("a ping") };
+    let Body::Ping { nonce, .. } = ping[0].1.body else { panic!("expected a ping") };
     let wrong = [(member(3, State::Alive, 0), nonce), (member(2, State::Alive, 0), nonce ^ 1)];
     for (sender, nonce) in wrong {
         datagram(&mut swim, now, &packet(sender, Body::Ack { nonce }, &[]));
@@ -107,14 +99,12 @@ fn indirect_probe_only_relays_the_answer() {
         let asked = Body::PingReq { target: MemberId(9), nonce: 5, address: address(9) };
         let pings = sent(&datagram(&mut swim, now, &packet(two, asked, &[])));
         assert_eq!((pings.len(), pings[0].0), (1, address(9)));
-        let Body::Ping { nonce, .. } = pings[0].1.body else { panic!("a ping") };
+        let Body::Ping { nonce, .. } = pings[0].1.body else { panic!("expected a ping") };
         if is_answered {
             let ack = packet(member(9, State::Alive, 0), Body::Ack { nonce }, &[]);
             let answers = sent(&datagram(&mut swim, now, &ack));
-            assert_eq!(
-                (answers[0].0, answers[0].1.body),
-                (address(2), Body::RelayedAck { nonce: 5 })
-            );
+            assert_eq!(answers[0].0, address(2));
+            assert_eq!(answers[0].1.body, Body::RelayedAck { nonce: 5 });
         } else {
             let mut now = now;
             let nack = Body::Nack { nonce: 5 };
@@ -133,7 +123,6 @@ fn refutation_is_spread() {
     assert_eq!(claims[0], member(1, State::Alive, 1));
 }
 
-/// A member whose own state is stale receives a correction.
 #[test]
 fn stale_member_receives_correction() {
     let (mut swim, now) = with_members(3);
@@ -158,7 +147,6 @@ fn suspicion_does_not_expire_during_pause() {
     assert_eq!(swim.member(MemberId(2)), Some(&refuted));
 }
 
-/// A dead member that acks again is asked for a full exchange.
 #[test]
 fn revived_member_is_asked_for_an_exchange() {
     let (mut swim, mut now) = with_members(2);
@@ -168,8 +156,8 @@ fn revived_member_is_asked_for_an_exchange() {
     datagram(&mut swim, now, &packet(member(3, State::Left, 0), Body::Gossip, &[dead]));
     assert_eq!(swim.member(MemberId(2)), Some(&dead));
     let dead_probe = next(&mut swim, &mut now, is_ping);
-    let Body::Ping { nonce, .. } = dead_probe[0].1.body else { panic!("a ping") };
-    assert_eq!(dead_probe[0].1.claims[0].member, dead, "it hears what to refute");
+    let Body::Ping { nonce, .. } = dead_probe[0].1.body else { panic!("expected a ping") };
+    assert_eq!(dead_probe[0].1.claims[0].member, dead, "the ping carries the claim");
     let back = member(2, State::Alive, 1);
     let outputs = datagram(&mut swim, now, &packet(back, Body::Ack { nonce }, &[]));
     assert_eq!(changes(&outputs), [back]);
@@ -182,7 +170,7 @@ fn joining_node_does_not_disseminate_initial_list() {
     let (mut swim, mut now) = with_members(5);
     let first = next(&mut swim, &mut now, |it| is_ping(it) || *it == Body::Gossip);
     let claims: Vec<Member> = first[0].1.claims.iter().map(|it| it.member).collect();
-    assert_eq!(claims, [member(2, State::Alive, 0)], "only whom it met itself");
+    assert_eq!(claims, [member(2, State::Alive, 0)], "only the direct contact is gossiped");
 }
 
 /// Other nodes may declare a member dead because they miss its datagrams.

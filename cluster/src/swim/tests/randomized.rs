@@ -4,7 +4,6 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Returns the observable state of a state machine.
 fn observable_state(swim: &Swim) -> (Vec<Member>, u32, Option<Instant>) {
     (swim.members().copied().collect(), swim.local_health(), swim.poll_timeout())
 }
@@ -16,8 +15,7 @@ proptest! {
         datagram(&mut swim, AT, &packet(member(2, State::Alive, 0), Body::Gossip, &[]));
         let before = observable_state(&swim);
         prop_assert_eq!(datagram(&mut swim, AT, &bytes), []);
-        swim.handle(AT, Input::Exchange { sender: Sender::Unproven, bytes: &bytes });
-        prop_assert_eq!(swim.poll_output(), None);
+        prop_assert_eq!(exchange(&mut swim, AT, &bytes), []);
         prop_assert_eq!(observable_state(&swim), before);
         prop_assert_eq!(swim.stats().bad_packet_count, 2);
     }
@@ -42,8 +40,7 @@ proptest! {
             let mut bytes = packet(member(2, State::Alive, 0), Body::Gossip, &claims);
             bytes[1] = kind;
             datagram(&mut swim, now, &bytes);
-            swim.handle(now, Input::Exchange { sender: Sender::Unproven, bytes: &bytes });
-            outputs(&mut swim);
+            exchange(&mut swim, now, &bytes);
             let at = damage.index(bytes.len());
             bytes[at] = byte;
             datagram(&mut swim, now, &bytes);

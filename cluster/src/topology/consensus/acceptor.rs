@@ -8,13 +8,12 @@
 
 use rkyv::{Archive, Deserialize, Serialize, rancor};
 
-use crate::topology::{Change, DecodeError, Topology};
+use crate::topology::{Change, DecodeError, Topology, decode_checked};
 
 /// A Paxos ballot number. Higher ballots preempt lower ones.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize,
 )]
-#[rkyv(archived = ArchivedBallot, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Ballot {
     /// Timestamp from the proposer's clock.
     pub timestamp: u64,
@@ -35,7 +34,6 @@ impl Ballot {
 
 /// An acceptor's state: the highest promised ballot and the last accepted change.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedVote, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub(super) struct Vote {
     pub(super) promised: Ballot,
     pub(super) accepted: Option<(Ballot, Change)>,
@@ -43,7 +41,6 @@ pub(super) struct Vote {
 
 /// The consensus state that a member persists on disk.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedDurableState, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub(super) struct DurableState {
     /// The latest chosen topology.
     pub(super) current: Option<Topology>,
@@ -73,16 +70,14 @@ impl DurableState {
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut aligned: rkyv::util::AlignedVec =
-            rkyv::util::AlignedVec::with_capacity(bytes.len());
-        aligned.extend_from_slice(bytes);
-        let durable: Self =
-            rkyv::from_bytes::<_, rancor::Error>(&aligned).map_err(|_| DecodeError)?;
-        let Self { current, vote } = &durable;
-        let is_valid = current.as_ref().is_none_or(Topology::is_valid)
-            && vote.promised.is_valid()
-            && vote.accepted.as_ref().is_none_or(|(ballot, it)| ballot.is_valid() && it.is_valid());
-        if is_valid { Ok(durable) } else { Err(DecodeError) }
+        decode_checked(bytes, Self::is_valid)
+    }
+
+    fn is_valid(&self) -> bool {
+        let accepted = self.vote.accepted.as_ref();
+        self.current.as_ref().is_none_or(Topology::is_valid)
+            && self.vote.promised.is_valid()
+            && accepted.is_none_or(|(ballot, change)| ballot.is_valid() && change.is_valid())
     }
 }
 
@@ -144,13 +139,12 @@ mod tests {
         assert!(vote.promise(ballot(5)) && !vote.promise(ballot(5)) && !vote.promise(ballot(4)));
         assert!(!vote.accept(ballot(4), &change));
         assert_eq!((vote.promised, &vote.accepted), (ballot(5), &None));
-        assert!(vote.accept(ballot(5), &change), "who was promised that may");
-        assert!(vote.accept(ballot(7), &Change::Nothing), "so may who was promised more elsewhere");
+        assert!(vote.accept(ballot(5), &change), "the promised ballot is accepted");
+        assert!(vote.accept(ballot(7), &Change::Nothing), "a higher ballot needs no promise");
         assert!(!vote.promise(ballot(6)) && !vote.accept(ballot(6), &change));
         assert_eq!(vote.accepted, Some((ballot(7), Change::Nothing)));
     }
 
-    /// A vote is discarded only when a newer topology is installed.
     #[test]
     fn only_newer_topology_resets_vote() {
         let mut durable = DurableState::default();
@@ -166,7 +160,6 @@ mod tests {
         assert_eq!(durable.vote, Vote::default());
     }
 
-    /// Valid state round-trips, and impossible state is rejected.
     #[test]
     fn stored_state_round_trips_and_is_validated() {
         let known = DurableState { current: Some(topology(3, 3)), vote: Vote::default() };

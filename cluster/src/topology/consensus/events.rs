@@ -47,7 +47,7 @@ pub enum Input {
     CaughtUp,
     /// This node has backfilled slots that are migrating to it.
     Filled(Vec<Filled>),
-    /// This node has completed its comparisons in a garbage collection round. All writes up to the
+    /// This node has completed anti-entropy in this garbage collection round. All writes up to the
     /// timestamp had arrived before the round.
     Settled(u64, Timestamp),
 }

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::proposing::ChangeOptions;
-use super::{Consensus, ConsensusOutput, Request};
+use super::{Consensus, Request};
 use crate::model::NodeId;
 use crate::time::Instant;
 use crate::topology::Change;
@@ -30,7 +30,7 @@ impl Consensus {
         let own = self.own.member.id;
         let update = self.batch_reports(now, filled.into_iter().map(|it| (own, it)).collect());
         if let Some(to) = self.batching_voter().filter(|_| !update.is_empty()) {
-            self.outputs.push_back(ConsensusOutput::PeerRequest(to, Request::Filled(update)));
+            self.send(to, Request::Filled(update));
         }
     }
 
@@ -39,32 +39,27 @@ impl Consensus {
     pub(super) fn batch_reports(
         &mut self,
         now: Instant,
-        filled: Vec<(u64, Filled)>,
+        mut reports: Vec<(u64, Filled)>,
     ) -> Vec<(u64, Filled)> {
         let mut queued = BTreeSet::new();
-        for change_request in &self.requested {
-            if let Change::Fill(filled) = &change_request.change {
-                queued.extend(filled.iter().copied());
+        for request in &self.requested {
+            if let Change::Fill(batch) = &request.change {
+                queued.extend(batch.iter().copied());
             }
         }
-        let mut update = filled;
-        update.retain(|it| queued.insert(*it));
-        update.truncate(FILLED_COUNT_MAX);
-        if update.is_empty() {
-            return update;
+        reports.retain(|it| queued.insert(*it));
+        reports.truncate(FILLED_COUNT_MAX);
+        if reports.is_empty() {
+            return reports;
         }
         let is_idle = self.proposal.is_none();
-        let mut remaining = &update[..];
-        for change_request in self
-            .requested
-            .iter_mut()
-            .filter(|change_request| is_idle && !change_request.has_sent_accept)
-        {
-            if let Change::Fill(filled) = &mut change_request.change {
-                let (more, rest) =
-                    remaining.split_at(remaining.len().min(FILLED_COUNT_MAX - filled.len()));
-                filled.extend(more);
-                remaining = rest;
+        let mut remaining = &reports[..];
+        // A change must not be extended once it may have been proposed.
+        for request in self.requested.iter_mut().filter(|it| is_idle && !it.has_sent_accept) {
+            if let Change::Fill(batch) = &mut request.change {
+                let count = remaining.len().min(FILLED_COUNT_MAX - batch.len());
+                batch.extend(&remaining[..count]);
+                remaining = &remaining[count..];
             }
         }
         let is_unscheduled = is_idle && self.retry_at.is_none();
@@ -74,26 +69,23 @@ impl Consensus {
         if is_unscheduled || self.retry_at.is_some_and(|at| at > now + self.proposal_delay()) {
             self.retry_at = Some(now + self.proposal_delay());
         }
-        update
+        reports
     }
 
     /// Returns the delay before the first queued change is proposed while no proposal is in flight.
     /// The delay leaves time for more backfill reports, or for the batching voter to propose.
     pub(super) fn proposal_delay(&self) -> Duration {
-        let Some(Change::Fill(filled)) =
-            self.requested.front().map(|change_request| &change_request.change)
-        else {
+        let Some(Change::Fill(batch)) = self.requested.front().map(|it| &it.change) else {
             return Duration::ZERO;
         };
         let Some(current) = &self.durable.current else { return BATCH_DELAY };
         let own = self.own.member.id;
         let is_batching_voter = self.batching_voter().is_none();
-        if is_batching_voter || filled.iter().any(|(id, _)| *id != own) {
+        if is_batching_voter || batch.iter().any(|(id, _)| *id != own) {
             return BATCH_DELAY;
         }
-        BATCH_DELAY
-            * u32::try_from(current.filler_count().clamp(1, BATCH_DELAY_FACTOR_MAX))
-                .expect("the count is clamped")
+        let factor = current.filler_count().clamp(1, BATCH_DELAY_FACTOR_MAX);
+        BATCH_DELAY * u32::try_from(factor).expect("the factor is clamped")
     }
 
     /// Returns the address of the voter that batches backfill reports, unless that is this node or

@@ -2,10 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use super::acceptor::Vote;
 use super::*;
 use crate::fuzz::{self, Source};
 use crate::topology::slots::Filled;
-use crate::topology::tests::member as plain;
+use crate::topology::tests::member as valid_member;
+
+/// Number of recent values of each kind that the fuzzer may reuse.
+const HISTORY_LEN: usize = 8;
 
 /// Values taken from the state machine's own messages. They reach deeper states than random values.
 #[derive(Default)]
@@ -16,7 +20,6 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
-    /// Collects the values of a request.
     pub(crate) fn record_request(&mut self, request: &Request) {
         match request {
             Request::Prepare { ballot, .. } => self.ballots.push(*ballot),
@@ -26,14 +29,13 @@ impl Observed {
             }
             _ => {}
         }
-        self.ballots.drain(..self.ballots.len().saturating_sub(8));
-        self.changes.drain(..self.changes.len().saturating_sub(8));
+        self.ballots.drain(..self.ballots.len().saturating_sub(HISTORY_LEN));
+        self.changes.drain(..self.changes.len().saturating_sub(HISTORY_LEN));
     }
 
-    /// Collects the values of an installed topology.
     pub(crate) fn record_topology(&mut self, topology: &Topology) {
         self.topologies.push(topology.clone());
-        self.topologies.drain(..self.topologies.len().saturating_sub(8));
+        self.topologies.drain(..self.topologies.len().saturating_sub(HISTORY_LEN));
     }
 
     fn change(&self, source: &mut Source<'_>) -> Change {
@@ -155,12 +157,17 @@ fn tamper(source: &mut Source<'_>, topology: &mut Topology) {
     }
 }
 
+/// Picks from only six members, so that inputs often refer to the same one.
+fn pick_member(source: &mut Source<'_>) -> Member {
+    valid_member(1 + u16::from(source.byte() % 6))
+}
+
 pub(crate) fn address(source: &mut Source<'_>) -> SocketAddr {
-    plain(1 + u16::from(source.byte() % 6)).address
+    pick_member(source).address
 }
 
 fn member(source: &mut Source<'_>) -> Member {
-    let mut member = plain(1 + u16::from(source.byte() % 6));
+    let mut member = pick_member(source);
     match source.below(8) {
         0 => member.store = source.number(),
         1 => member.weight = source.number().to_le_bytes()[0].into(),
@@ -174,10 +181,10 @@ fn member(source: &mut Source<'_>) -> Member {
 
 pub(crate) fn own(source: &mut Source<'_>) -> Own {
     let number = 1 + u16::from(source.byte() % 4);
-    let seeds = (1..=u16::from(source.byte() % 4)).map(|it| plain(it).address).collect();
+    let seeds = (1..=u16::from(source.byte() % 4)).map(|it| valid_member(it).address).collect();
     let forming = source.pick(&[Forming::Immediately, Forming::AfterListening, Forming::Never]);
     Own {
-        member: plain(number),
+        member: valid_member(number),
         seeds,
         forming,
         replica_count: 3,
@@ -189,23 +196,22 @@ pub(crate) fn own(source: &mut Source<'_>) -> Own {
 }
 
 pub(crate) fn change(source: &mut Source<'_>) -> Change {
-    let id = plain(1 + u16::from(source.byte() % 6)).id;
+    let id = pick_member(source).id;
     match source.below(12) {
-        11 => Change::Evict(id),
         0 | 1 => Change::Clear(source.number(), u16::from(source.byte())),
-        2 => Change::Leave(id, source.flag()),
+        2 => Change::Leave { id, is_forced: source.flag() },
         3 => Change::Stay(id),
         4 => Change::Replicas(source.byte() % 18, source.byte() % 18),
         5 => Change::Replace(member(source), id),
         6 => Change::Remove(id),
-        9 => Change::Settled(id, source.number() % 8, source.number() >> 1),
-        8 => Change::Recovered(id, source.number()),
         7 => {
-            let number = |source: &mut Source<'_>| source.number().to_le_bytes();
-            let slot = |bytes: [u8; 8]| u16::from_le_bytes([bytes[0], bytes[1]]);
-            let (first, last) = (slot(number(source)), slot(number(source)));
+            // Truncation is intended.
+            let (first, last) = (source.number() as u16, source.number() as u16);
             Change::Fill(vec![(id, Filled { first, last, since: source.number() % 8 })])
         }
+        8 => Change::Recovered { id, store: source.number() },
+        9 => Change::Settled { id, round: source.number() % 8, floor: source.number() >> 1 },
+        11 => Change::Evict(id),
         _ => Change::Join(member(source)),
     }
 }
@@ -230,7 +236,6 @@ struct Rig {
     wall: WallTime,
     durable: Option<Vec<u8>>,
     known: Observed,
-    /// Requests that have no reply yet.
     open: BTreeSet<ReplyTo>,
     surveys: Vec<ReplyTo>,
     request_count: u64,
@@ -296,7 +301,7 @@ impl Rig {
     fn restart(&mut self) {
         let durable = self.durable.as_deref();
         let started = Consensus::new(self.own.clone(), durable, 7, 1, self.now);
-        self.consensus = started.expect("what is kept can be read");
+        self.consensus = started.expect("persisted state decodes");
         self.open.clear();
         self.surveys.clear();
         self.drain();
@@ -306,7 +311,7 @@ impl Rig {
         let mut count = 0;
         while let Some(output) = self.consensus.poll_output() {
             count += 1;
-            assert!(count <= 1_000, "one event leads to so much");
+            assert!(count <= 1_000, "the outputs of one event are bounded");
             match output {
                 ConsensusOutput::Persist(bytes) => self.durable = Some(bytes),
                 ConsensusOutput::PeerRequest(_, request) => {
@@ -314,7 +319,7 @@ impl Rig {
                     self.known.record_request(&request);
                 }
                 ConsensusOutput::Response(reply_to, response) => {
-                    assert!(self.open.remove(&reply_to), "a request has one answer");
+                    assert!(self.open.remove(&reply_to), "a request has one response");
                     assert_eq!(Response::decode(&response.encode()).as_ref(), Ok(&response));
                 }
                 ConsensusOutput::Survey(reply_to) => self.surveys.push(reply_to),

@@ -7,7 +7,7 @@ use super::proposing::ChangeOptions;
 use super::request::{Request, Response};
 use super::update::{Stamp, TopologyUpdate};
 use super::{
-    ChangeRequest, Consensus, ConsensusOutput, LISTEN_INTERVAL_COUNT, LISTEN_TIME, Own,
+    Consensus, ConsensusOutput, LISTEN_INTERVAL_COUNT, LISTEN_TIME, Own, PendingFetch,
     REQUEST_INTERVAL, ReplyTo,
 };
 use crate::model::{MemberId, Timestamp};
@@ -16,7 +16,7 @@ use crate::time::Instant;
 use crate::topology::{Change, Epoch, Member, Refusal, Topology, nowhere};
 use crate::wire::VERSION_LOSS;
 
-/// The statements that a node makes about itself in a join request.
+/// What a node states about itself in a [`Request::Join`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct JoinClaim<'a> {
     pub(super) cluster: u64,
@@ -56,33 +56,21 @@ impl Consensus {
             .then(|| Change::Join(Member { address: nowhere(occupant.node), ..occupant.clone() }))
     }
 
-    /// Returns true if this node is not a member of `topology`, so no other node has its data.
-    pub(super) fn is_new_to(&self, topology: &Topology) -> bool {
-        topology.member(self.own.member.id()).is_none()
-    }
-
     /// Assigns this node's store a new identity and schedules its announcement to the members.
     pub fn on_data_loss_suspected(&mut self, now: Instant, store: u64) {
         self.own.member.store = store;
         self.join_at = Some(now);
     }
 
-    /// Proposes that this node's recovery is complete.
-    pub(super) fn on_caught_up(&mut self, now: Instant) {
-        let change = Change::Recovered(self.own.member.id, self.own.member.store);
-        if !self.requested.iter().any(|it| it.change == change) {
-            self.request_change(now, ChangeOptions::default(), change);
-        }
-    }
-
-    /// Proposes that this node has completed its comparisons in a garbage collection round.
+    /// Proposes that this node has completed anti-entropy in a garbage collection round.
     pub(super) fn on_settled(&mut self, now: Instant, round: u64, floor: Timestamp) {
-        let own = self.own.member.id;
-        let change = Change::Settled(own, round, floor.0);
-        let is_recorded =
-            self.durable.current.as_ref().is_none_or(|it| it.after(&change) == Ok(None));
-        let is_requested = |it: &ChangeRequest| matches!(it.change, Change::Settled(_, queued_round, _) if queued_round == round);
-        if !is_recorded && !self.requested.iter().any(is_requested) {
+        let change = Change::Settled { id: self.own.member.id, round, floor: floor.0 };
+        let is_recorded = self.current().is_none_or(|it| it.after(&change) == Ok(None));
+        let is_queued = self.requested.iter().any(|request| match request.change {
+            Change::Settled { round: queued_round, .. } => queued_round == round,
+            _ => false,
+        });
+        if !is_recorded && !is_queued {
             self.request_change(now, ChangeOptions::default(), change);
         }
     }
@@ -95,10 +83,9 @@ impl Consensus {
     /// Returns true if this node belongs to no cluster and holds keys that are not in this one.
     pub(super) fn is_joiner_with_foreign_data(&self, topology: &Topology) -> bool {
         let has_data = self.own_survey.is_some_and(|survey| !survey.is_empty);
-        has_data && self.durable.current.is_none() && self.is_new_to(topology)
+        has_data && self.current().is_none() && !self.is_member(topology)
     }
 
-    /// Handles the result of the node's survey of its own data.
     pub(super) fn on_own_survey(&mut self, now: Instant, survey: Survey) {
         self.own_survey = Some(survey);
         self.join_at = self.must_join().then_some(now);
@@ -110,8 +97,8 @@ impl Consensus {
             return;
         }
         self.on_cluster_seen(from);
-        self.heard = Some((from, epoch, now + REQUEST_INTERVAL));
-        self.outputs.push_back(ConsensusOutput::PeerRequest(from, Request::Fetch(self.stamp)));
+        self.heard = Some(PendingFetch { from, epoch, retry_at: now + REQUEST_INTERVAL });
+        self.send(from, Request::Fetch(self.stamp));
     }
 
     /// Records that a cluster with this name exists, which prevents this node from bootstrapping
@@ -142,7 +129,7 @@ impl Consensus {
             self.join_at = None;
             return;
         }
-        let is_new = self.durable.current.as_ref().is_none_or(|current| self.is_new_to(current));
+        let is_new = self.current().is_none_or(|current| !self.is_member(current));
         if is_new && self.own_survey.is_none() {
             // The survey is repeated, in case it was lost.
             self.outputs.push_back(ConsensusOutput::Survey(ReplyTo::OWN_SURVEY));
@@ -168,8 +155,7 @@ impl Consensus {
             let member = Member { node, ..own.clone() };
             let is_empty = self.is_empty_joiner();
             let replaces = self.own.replaces.clone();
-            let request = Request::Join { member, cluster, is_empty, replaces };
-            self.outputs.push_back(ConsensusOutput::PeerRequest(*address, request));
+            self.send(*address, Request::Join { member, cluster, is_empty, replaces });
         }
         self.join_count += 1;
         self.join_at = Some(now + REQUEST_INTERVAL);
@@ -179,7 +165,7 @@ impl Consensus {
     /// that reported it, all members, and all other known nodes, which may have joined since. The
     /// retries are needed because an epoch is reported only once.
     pub(super) fn fetch_newer(&mut self, now: Instant) {
-        let Some((from, epoch, _)) = self.heard.take() else { return };
+        let Some(PendingFetch { from, epoch, .. }) = self.heard.take() else { return };
         if epoch.0 < self.durable.slot() {
             return;
         }
@@ -189,70 +175,56 @@ impl Consensus {
         let mut others: Vec<SocketAddr> = std::iter::once(from).chain(known).collect();
         others.retain(|address| *address != self.own.member.address);
         if let Some(address) = others.get(self.fetch_count % others.len().max(1)) {
-            self.outputs
-                .push_back(ConsensusOutput::PeerRequest(*address, Request::Fetch(self.stamp)));
+            self.send(*address, Request::Fetch(self.stamp));
         }
         self.fetch_count += 1;
-        self.heard = Some((from, epoch, now + REQUEST_INTERVAL));
+        self.heard = Some(PendingFetch { from, epoch, retry_at: now + REQUEST_INTERVAL });
     }
 
-    /// Handles a join request from a node that belongs to this cluster or to none.
+    /// Validates a join request, queues the change that admits the node, and returns the reply.
     pub(super) fn on_join(
         &mut self,
         now: Instant,
-        reply_to: ReplyTo,
         member: Member,
-        JoinClaim { cluster, is_empty, replaces }: JoinClaim<'_>,
-    ) {
-        let Some(current) = &self.durable.current else {
-            return self.respond(reply_to, Response::Update(TopologyUpdate::Nothing));
+        claim: JoinClaim<'_>,
+    ) -> Response {
+        let JoinClaim { cluster, is_empty, replaces } = claim;
+        let Some(current) = self.current() else {
+            return Response::Update(TopologyUpdate::Nothing);
         };
         if cluster != 0 && cluster != current.cluster {
-            return self.respond(reply_to, Response::Rejected(Refusal::OtherCluster));
+            return Response::Rejected(Refusal::OtherCluster);
         }
         if !self.is_member(current) {
             // This node is not a member, so it redirects the joining node by sending the topology.
-            let snapshot = TopologyUpdate::Snapshot(Box::new(current.clone()));
-            return self.respond(reply_to, Response::Update(snapshot));
+            return Response::Update(TopologyUpdate::snapshot(current));
         }
         let (id, version) = (member.id(), member.version);
         let is_new = current.member(id).is_none();
         let change = if is_new && !replaces.is_empty() {
             let Some(old) = current.find_member(replaces) else {
-                return self.respond(reply_to, Response::Rejected(Refusal::Unknown));
+                return Response::Rejected(Refusal::Unknown);
             };
             Change::Replace(member, old.id)
         } else {
             self.free_address(current, &member).unwrap_or(Change::Join(member))
         };
         let would_lose = current.lost_by(&change) > 0;
-        // Older nodes cannot decode this refusal.
-        let supports_would_lose = version >= VERSION_LOSS;
-        match current.after(&change) {
-            Ok(Some(_)) if would_lose => {
-                let refusal =
-                    if supports_would_lose { Refusal::WouldLose } else { Refusal::TooFewLeft };
-                self.respond(reply_to, Response::Rejected(refusal));
+        let has_foreign_data = is_new && !is_empty;
+        let refusal = match current.after(&change) {
+            Err(refusal) => refusal,
+            Ok(None) => return Response::Update(TopologyUpdate::snapshot(current)),
+            // Older nodes cannot decode `WouldLose`.
+            Ok(_) if would_lose && version < VERSION_LOSS => Refusal::TooFewLeft,
+            Ok(_) if would_lose => Refusal::WouldLose,
+            Ok(_) if has_foreign_data && cluster == current.cluster => Refusal::WasRemoved,
+            Ok(_) if has_foreign_data => Refusal::HoldsOwnData,
+            Ok(_) => {
+                self.enqueue_once(now, change);
+                return self.rejected.remove(&id).map_or(Response::Pending, Response::Rejected);
             }
-            Ok(None) => {
-                let snapshot = TopologyUpdate::Snapshot(Box::new(current.clone()));
-                self.respond(reply_to, Response::Update(snapshot));
-            }
-            Err(refusal) => self.respond(reply_to, Response::Rejected(refusal)),
-            Ok(Some(_)) if is_new && !is_empty => {
-                let was_member = cluster == current.cluster;
-                let refusal = if was_member { Refusal::WasRemoved } else { Refusal::HoldsOwnData };
-                self.respond(reply_to, Response::Rejected(refusal));
-            }
-            Ok(Some(_)) => {
-                let response =
-                    self.rejected.remove(&id).map_or(Response::Pending, Response::Rejected);
-                self.respond(reply_to, response);
-                if !self.requested.iter().any(|it| it.change == change) {
-                    self.request_change(now, ChangeOptions::default(), change);
-                }
-            }
-        }
+        };
+        Response::Rejected(refusal)
     }
 }
 

@@ -1,9 +1,9 @@
 //! The Paxos learner: installs chosen topologies, and computes the updates that other nodes lack.
 
 use super::update::{self, Stamp, Step, TopologyUpdate};
-use super::{ChangeRequest, Consensus, ConsensusOutput, REQUEST_INTERVAL, Response};
+use super::{ChangeRequest, Consensus, ConsensusOutput, REQUEST_INTERVAL};
 use crate::time::Instant;
-use crate::topology::{Change, Topology};
+use crate::topology::Topology;
 
 impl Consensus {
     /// Returns the update that brings a node from topology `known` to the latest one.
@@ -11,18 +11,12 @@ impl Consensus {
         if known == self.stamp {
             return TopologyUpdate::Nothing;
         }
-        let snapshot = || match &self.durable.current {
-            Some(current) => TopologyUpdate::Snapshot(Box::new(current.clone())),
-            None => TopologyUpdate::Nothing,
-        };
+        let snapshot = || self.current().map_or(TopologyUpdate::Nothing, TopologyUpdate::snapshot);
         self.history.since(known, self.stamp).unwrap_or_else(snapshot)
     }
 
-    /// Applies an update of chosen changes.
-    ///
-    /// # Errors
-    ///
-    /// Returns the stamp from which an update must start for this node to apply it.
+    /// Applies an update of chosen changes. Fails with the stamp from which an update must start
+    /// for this node to apply it.
     pub(super) fn apply_update(
         &mut self,
         now: Instant,
@@ -44,7 +38,7 @@ impl Consensus {
         let current = self.durable.current.as_ref().ok_or(Stamp::NONE)?;
         let known = self.stamp.epoch.checked_sub(base.epoch).ok_or(self.stamp)?;
         let changes = usize::try_from(known).ok().and_then(|known| changes.get(known..));
-        let changes = changes.expect("each change makes an epoch");
+        let changes = changes.expect("a valid update has one change per epoch");
         let (topology, stamp, steps) =
             update::apply_changes(current, self.stamp, changes).ok_or(Stamp::NONE)?;
         if stamp != latest {
@@ -66,7 +60,7 @@ impl Consensus {
         steps: Option<&[Step]>,
     ) -> bool {
         self.on_cluster_seen(topology.members[0].address);
-        if self.durable.current.is_none() && self.is_new_to(topology) && !self.is_empty_joiner() {
+        if self.current().is_none() && !self.is_member(topology) && !self.is_empty_joiner() {
             return false;
         }
         let before = self.durable.current.clone();
@@ -89,11 +83,9 @@ impl Consensus {
         self.persist();
         self.outputs.push_back(ConsensusOutput::Install(topology.clone()));
         for (reply_to, (base, _)) in std::mem::take(&mut self.prepares) {
-            let update = self.update_since(base);
-            self.respond(reply_to, Response::Update(update));
+            self.respond_with_update(reply_to, base);
         }
         self.join_at = self.must_join().then_some(now + REQUEST_INTERVAL);
-        let requested = std::mem::take(&mut self.requested);
         let has_flushed = before.is_some_and(|it| it.cleared() < topology.cleared());
         // A stale change request must not readmit a node that has joined and left in the meantime.
         // A node that still wants to join repeats its request.
@@ -103,15 +95,12 @@ impl Consensus {
                 |steps: &[Step]| steps.iter().any(|(_, change)| change.joiner() == id);
             id.is_some() && steps.is_none_or(was_admitted)
         };
-        for change_request in
-            requested.into_iter().filter(|change_request| !is_stale(change_request))
-        {
+        self.requested.retain(|it| !is_stale(it));
+        for mut change_request in std::mem::take(&mut self.requested) {
             // Votes for the change request expired with their epoch. Votes for a flush may have
             // produced this topology, however, in which case data was flushed, but not with the
             // cutoff that this request needs.
-            let is_removal = matches!(change_request.change, Change::Clear(..));
-            let has_sent_accept = change_request.has_sent_accept && is_removal && has_flushed;
-            let change_request = ChangeRequest { has_sent_accept, ..change_request };
+            change_request.has_sent_accept &= change_request.change.is_flush() && has_flushed;
             match change_request.after(topology) {
                 Ok(Some(_)) => self.requested.push_back(change_request),
                 Ok(None) => self.finish_request(&change_request, Ok(topology.epoch())),

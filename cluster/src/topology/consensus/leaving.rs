@@ -30,8 +30,8 @@ impl Consensus {
     pub(super) fn announce_departure(&mut self, now: Instant) {
         let current = self.durable.current.as_ref().expect("a former member has a topology");
         for voter in current.voters().filter_map(|node| current.by_node(node)) {
-            let (to, update) =
-                (self.address_of(voter), TopologyUpdate::Snapshot(Box::new(current.clone())));
+            let to = self.address_of(voter);
+            let update = TopologyUpdate::snapshot(current);
             self.outputs.push_back(ConsensusOutput::PeerRequest(to, Request::Learn(update)));
             self.outputs.push_back(ConsensusOutput::PeerRequest(to, Request::Fetch(Stamp::NONE)));
         }

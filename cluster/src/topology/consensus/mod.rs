@@ -70,7 +70,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-use self::acceptor::{DurableState, Vote};
+use self::acceptor::DurableState;
 use self::flush::PendingFlush;
 use self::joining::{JoinClaim, first_topology};
 use self::proposal::{Promise, Proposal};
@@ -137,7 +137,9 @@ pub struct Own {
 /// member has done so. Random jitter adds up to as much again.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(2);
 
+/// A queued change, which is proposed until it is chosen, refused or timed out.
 struct ChangeRequest {
+    /// Set if the driver awaits the result.
     tag: Option<Tag>,
     change: Change,
     /// True if the change may lose acknowledged writes: see [`Topology::lost_by`].
@@ -156,6 +158,14 @@ struct Freeze {
     promised: Option<Ballot>,
 }
 
+/// The request for a newer topology that a peer has reported.
+#[derive(Clone, Copy, Debug)]
+struct PendingFetch {
+    from: SocketAddr,
+    epoch: Epoch,
+    retry_at: Instant,
+}
+
 /// The Paxos state machine of one node: proposer, acceptor and learner.
 pub struct Consensus {
     own: Own,
@@ -172,6 +182,7 @@ pub struct Consensus {
     /// This node's next ballot must have a higher timestamp than this.
     ballot_min: u64,
     wall: WallTime,
+    /// The proposal in flight, with its deadline.
     proposal: Option<(Proposal, Instant)>,
     /// Time at which to stop waiting for promises beyond a majority.
     promise_deadline: Option<Instant>,
@@ -199,19 +210,20 @@ pub struct Consensus {
     /// Survey of this node's data while it is joining. It stays valid because a joining node
     /// accepts no writes.
     own_survey: Option<Survey>,
-    /// The node that reported a newer topology, that epoch, and the time of the next request for
-    /// it.
-    heard: Option<(SocketAddr, Epoch, Instant)>,
+    heard: Option<PendingFetch>,
     /// Separate round-robin counters for join requests and for requests for a newer topology.
     join_count: usize,
     fetch_count: usize,
+    /// Why a join failed, to be reported when that node repeats its request.
     rejected: BTreeMap<MemberId, Refusal>,
+    /// The base and ballot of each prepare request that waits for a survey.
     prepares: BTreeMap<ReplyTo, (Stamp, Ballot)>,
     outputs: VecDeque<ConsensusOutput>,
 }
 
 impl Consensus {
-    /// Creates the state machine at startup. `durable` is the most recently persisted state.
+    /// Creates the state machine at startup. `durable` is the most recently persisted state, and
+    /// `cluster` is the ID to use if this node bootstraps a cluster.
     ///
     /// # Errors
     ///
@@ -320,14 +332,13 @@ impl Consensus {
                 let options = ChangeOptions { tag: Some(tag), accepts_loss: true };
                 self.request_change(now, options, change);
             }
-            Input::Propose(change) => {
-                if !self.requested.iter().any(|it| it.change == change) {
-                    self.request_change(now, ChangeOptions::default(), change);
-                }
-            }
+            Input::Propose(change) => self.enqueue_once(now, change),
             Input::Heard(from, epoch) => self.on_heard(now, from, epoch),
             Input::Seeds(seeds) => self.own.seeds = seeds,
-            Input::CaughtUp => self.on_caught_up(now),
+            Input::CaughtUp => {
+                let Member { id, store, .. } = self.own.member;
+                self.enqueue_once(now, Change::Recovered { id, store });
+            }
             Input::Filled(filled) => self.on_filled(now, filled),
             Input::Settled(round, floor) => self.on_settled(now, round, floor),
         }
@@ -345,52 +356,39 @@ impl Consensus {
     /// first.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let attempt = self.proposal.as_ref().map(|(_, until)| *until);
-        let heard = self.heard.map(|(.., at)| at);
-        let thaw = self.freeze.map(|freeze| freeze.until);
-        let listen = self.listening.map(|(_, at)| at);
-        // The next proposal waits for the current one to complete.
-        let retry = self.retry_at.filter(|_| self.proposal.is_none());
-        let times = [
-            attempt,
+        let deadlines = [
+            self.proposal.as_ref().map(|(_, until)| *until),
             self.promise_deadline,
-            retry,
-            thaw,
+            // The next proposal waits for the current one to complete.
+            self.retry_at.filter(|_| self.proposal.is_none()),
+            self.freeze.map(|freeze| freeze.until),
             self.join_at,
-            heard,
-            listen,
+            self.heard.map(|fetch| fetch.retry_at),
+            self.listening.map(|(_, at)| at),
             self.flush_deadline(),
+            self.announce_departure_at,
         ];
-        times.into_iter().flatten().chain(self.announce_departure_at).min()
+        deadlines.into_iter().flatten().min()
     }
 
     fn on_request(&mut self, now: Instant, reply_to: ReplyTo, request: Request) {
         match request {
-            Request::Fetch(known) => {
-                let update = self.update_since(known);
-                self.respond(reply_to, Response::Update(update));
-            }
-            Request::Learn(update) => {
-                let lagging = self.apply_update(now, &update).err();
-                self.respond(
-                    reply_to,
-                    lagging.map_or(Response::Update(TopologyUpdate::Nothing), Response::Lagging),
-                );
-            }
+            Request::Fetch(known) => self.respond_with_update(reply_to, known),
+            Request::Learn(update) => match self.apply_update(now, &update) {
+                Ok(()) => self.respond(reply_to, Response::Update(TopologyUpdate::Nothing)),
+                Err(known) => self.respond(reply_to, Response::Lagging(known)),
+            },
             Request::Join { member, cluster, is_empty, replaces } => {
-                self.on_join(
-                    now,
-                    reply_to,
-                    member,
-                    JoinClaim { cluster, is_empty, replaces: &replaces },
-                );
+                let claim = JoinClaim { cluster, is_empty, replaces: &replaces };
+                let response = self.on_join(now, member, claim);
+                self.respond(reply_to, response);
             }
             Request::Prepare { update, base, ballot, is_barrier } => {
                 if let Some(response) = self.sync_to_base(now, &update, base) {
                     return self.respond(reply_to, response);
                 }
                 if ballot <= self.durable.vote.promised {
-                    return self.respond(reply_to, Response::Nack(self.durable.vote.promised));
+                    return self.nack(reply_to);
                 }
                 self.back_off(now, ballot);
                 if !is_barrier {
@@ -403,7 +401,7 @@ impl Consensus {
                     // Its survey may have been lost. A proposer that still needs the promise
                     // retries.
                     let (oldest, _) = self.prepares.pop_first().expect("a prepare is waiting");
-                    self.respond(oldest, Response::Nack(self.durable.vote.promised));
+                    self.nack(oldest);
                 }
             }
             Request::Accept { update, base, ballot, change } => {
@@ -449,7 +447,7 @@ impl Consensus {
             self.is_empty_joiner()
         };
         if !applies || !may_vote || !self.durable.vote.accept(ballot, change) {
-            return self.respond(reply_to, Response::Nack(self.durable.vote.promised));
+            return self.nack(reply_to);
         }
         if change.is_flush() {
             self.start_freeze(now);
@@ -471,11 +469,10 @@ impl Consensus {
         }
         let Some((base, ballot)) = self.prepares.remove(&reply_to) else { return };
         if base != self.stamp {
-            let update = self.update_since(base);
-            return self.respond(reply_to, Response::Update(update));
+            return self.respond_with_update(reply_to, base);
         }
         if ballot <= self.durable.vote.promised {
-            return self.respond(reply_to, Response::Nack(self.durable.vote.promised));
+            return self.nack(reply_to);
         }
         self.freeze.as_mut().expect("a surveyed node is frozen").promised = Some(ballot);
         self.promise(reply_to, ballot, survey.latest);
@@ -492,12 +489,13 @@ impl Consensus {
         self.freeze = None;
         self.outputs.push_back(ConsensusOutput::Thaw);
         for reply_to in std::mem::take(&mut self.prepares).into_keys() {
-            self.respond(reply_to, Response::Nack(self.durable.vote.promised));
+            self.nack(reply_to);
         }
     }
 
+    /// Phase 1b. `latest` is the surveyed clock timestamp, or 0 without a survey.
     fn promise(&mut self, reply_to: ReplyTo, ballot: Ballot, latest: u64) {
-        let Vote { accepted, .. } = self.durable.vote.clone();
+        let accepted = self.durable.vote.accepted.clone();
         assert!(self.durable.vote.promise(ballot), "the ballot is above the promise");
         self.persist();
         let voter = self.own.member.id;
@@ -525,8 +523,7 @@ impl Consensus {
             }
             Response::Update(update) => {
                 if self.apply_update(now, &update).is_err() && self.updated.insert(from) {
-                    self.outputs
-                        .push_back(ConsensusOutput::PeerRequest(from, Request::Fetch(Stamp::NONE)));
+                    self.send(from, Request::Fetch(Stamp::NONE));
                 }
                 if let TopologyUpdate::Snapshot(topology) = &update {
                     self.on_persisted_by(from, topology);
@@ -539,9 +536,7 @@ impl Consensus {
             }
             Response::Nack(ballot) => {
                 self.ballot_min = self.ballot_min.max(ballot.timestamp);
-                let is_preempted =
-                    self.proposal.as_ref().is_some_and(|(open, _)| open.ballot < ballot);
-                if is_preempted {
+                if self.proposal.as_ref().is_some_and(|(proposal, _)| proposal.ballot < ballot) {
                     self.abort_proposal(now, Refusal::Busy);
                     self.back_off(now, ballot);
                 }
@@ -594,7 +589,7 @@ impl Consensus {
         if self.join_at.is_some_and(|at| at <= now) {
             self.request_join(now);
         }
-        if self.heard.is_some_and(|(.., at)| at <= now) {
+        if self.heard.is_some_and(|fetch| fetch.retry_at <= now) {
             self.fetch_newer(now);
         }
     }
@@ -603,21 +598,26 @@ impl Consensus {
         self.outputs.push_back(ConsensusOutput::Persist(self.durable.encode()));
     }
 
+    fn send(&mut self, to: SocketAddr, request: Request) {
+        self.outputs.push_back(ConsensusOutput::PeerRequest(to, request));
+    }
+
     fn respond(&mut self, reply_to: ReplyTo, response: Response) {
         self.outputs.push_back(ConsensusOutput::Response(reply_to, response));
     }
 
+    fn respond_with_update(&mut self, reply_to: ReplyTo, known: Stamp) {
+        self.respond(reply_to, Response::Update(self.update_since(known)));
+    }
+
+    fn nack(&mut self, reply_to: ReplyTo) {
+        self.respond(reply_to, Response::Nack(self.durable.vote.promised));
+    }
+
     fn assert_invariants(&self) {
-        assert!(
-            self.listening.is_none() || self.durable.current.is_none(),
-            "a cluster is bootstrapped once"
-        );
+        assert!(!self.is_listening() || self.current().is_none(), "a cluster is bootstrapped once");
         if let Some((proposal, _)) = &self.proposal {
-            assert_eq!(
-                proposal.base.epoch + 1,
-                self.durable.slot(),
-                "a proposal is for the next epoch"
-            );
+            assert_eq!(proposal.base.epoch + 1, self.durable.slot());
         }
         assert!(self.requested.len() <= REQUESTED_COUNT_MAX);
         assert!(self.prepares.len() <= PREPARE_COUNT_MAX);

@@ -44,7 +44,6 @@ pub(super) struct Promise {
 /// The proposer's state for one ballot.
 pub(super) struct Proposal {
     pub(super) base: Topology,
-    /// Stamp of `base`.
     stamp: Stamp,
     pub(super) ballot: Ballot,
     pub(super) change: Change,
@@ -138,7 +137,7 @@ impl Proposal {
         targets
     }
 
-    /// Handles an acceptor's promise.
+    /// Counts a promise. A proposal that freezes writes waits for all members, not just a majority.
     pub(super) fn on_promise(&mut self, from: NodeId, promise: Promise) -> ProposalProgress {
         if self.is_accepting {
             return ProposalProgress::Pending;
@@ -167,13 +166,11 @@ impl Proposal {
         if !self.awaits_extra_promises() || !is_majority(self.base.voters(), has_promised) {
             return ProposalProgress::Pending;
         }
-        let after = |time: u64, pause| Timestamp(time).wall() + pause;
-        let ahead = after(self.started_at, self.drift_max)
-            .max(after(self.base.cleared_timestamp, PROMISE_TIMEOUT));
-        let ahead = Timestamp::from_wall(ahead).0;
+        let drift_bound = Timestamp(self.started_at).wall() + self.drift_max;
+        let cutoff_bound = Timestamp(self.base.cleared_timestamp).wall() + PROMISE_TIMEOUT;
+        let clock_bound = Timestamp::from_wall(drift_bound.max(cutoff_bound)).0;
         self.has_promise_timed_out = true;
-        let promises = self.promises.values_mut();
-        promises.for_each(|it| it.latest = it.latest.max(ahead));
+        self.promises.values_mut().for_each(|it| it.latest = it.latest.max(clock_bound));
         self.choose_value()
     }
 
@@ -211,7 +208,7 @@ impl Proposal {
             return false;
         }
         let may_have_accepted = |node: &NodeId| match self.promises.get(node) {
-            Some(promise) => promise.accepted.as_ref().is_some_and(|(_, it)| it == change),
+            Some(promise) => promise.accepted.as_ref().is_some_and(|(_, value)| value == change),
             None => true,
         };
         is_majority(self.base.voters(), may_have_accepted)
@@ -228,7 +225,6 @@ impl Proposal {
         }
     }
 
-    /// Handles an acceptor's acceptance of the change.
     pub(super) fn on_accepted(&mut self, from: NodeId) -> ProposalProgress {
         if !self.is_accepting {
             return ProposalProgress::Pending;
@@ -254,10 +250,10 @@ fn is_majority(voters: impl Iterator<Item = NodeId>, has_voted: impl Fn(&NodeId)
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::tests::{member, topology};
+    use super::ProposalProgress::{Chosen, MustFreeze, Pending, Promised};
     use super::*;
     use crate::time::WallTime;
-    use crate::topology::Change;
+    use crate::topology::tests::{member, topology};
 
     const BALLOT: Ballot = Ballot { timestamp: 9, proposer: 1 };
 
@@ -266,40 +262,31 @@ mod tests {
     }
 
     fn proposal(base: &Topology, change: &Change) -> Proposal {
-        let value = base.after(change).unwrap().unwrap();
+        let value = base.with(change);
         Proposal::new(base.clone(), Stamp::of(base), change.clone(), value, BALLOT)
     }
 
-    /// A join needs majorities of both the old and the new voters.
     #[test]
     fn join_needs_old_and_new_majorities() {
         let base = topology(3, 3);
         let mut proposal = proposal(&base, &Change::Join(member(4)));
         assert_eq!(proposal.targets(), [NodeId(1), NodeId(2), NodeId(3)]);
-        assert_eq!(proposal.on_promise(NodeId(1), promised()), ProposalProgress::Pending);
-        assert_eq!(proposal.on_promise(NodeId(2), promised()), ProposalProgress::Promised);
+        assert_eq!(proposal.on_promise(NodeId(1), promised()), Pending);
+        assert_eq!(proposal.on_promise(NodeId(2), promised()), Promised);
         assert_eq!(proposal.targets().len(), 4);
-        assert_eq!(proposal.on_accepted(NodeId(1)), ProposalProgress::Pending);
-        assert_eq!(
-            proposal.on_accepted(NodeId(2)),
-            ProposalProgress::Pending,
-            "half of those after"
-        );
-        assert_eq!(proposal.on_accepted(NodeId(4)), ProposalProgress::Chosen);
+        assert_eq!(proposal.on_accepted(NodeId(1)), Pending);
+        assert_eq!(proposal.on_accepted(NodeId(2)), Pending, "only half of the new voters");
+        assert_eq!(proposal.on_accepted(NodeId(4)), Chosen);
     }
 
     #[test]
     fn leaving_member_votes_with_those_that_stay() {
         let base = topology(2, 1);
-        let mut proposal = proposal(&base, &Change::Leave(member(2).id, true));
-        assert_eq!(
-            proposal.on_promise(NodeId(1), promised()),
-            ProposalProgress::Pending,
-            "half of them"
-        );
-        assert_eq!(proposal.on_promise(NodeId(2), promised()), ProposalProgress::Promised);
-        assert_eq!(proposal.on_accepted(NodeId(1)), ProposalProgress::Pending, "all who stay");
-        assert_eq!(proposal.on_accepted(NodeId(2)), ProposalProgress::Chosen);
+        let mut proposal = proposal(&base, &Change::Leave { id: member(2).id, is_forced: true });
+        assert_eq!(proposal.on_promise(NodeId(1), promised()), Pending, "only half of the voters");
+        assert_eq!(proposal.on_promise(NodeId(2), promised()), Promised);
+        assert_eq!(proposal.on_accepted(NodeId(1)), Pending, "only the new voters");
+        assert_eq!(proposal.on_accepted(NodeId(2)), Chosen);
     }
 
     /// The prepare request of a flush goes to all members. Every other request goes to the voters.
@@ -314,8 +301,8 @@ mod tests {
                 proposal.on_promise(NodeId(number), promised());
             }
             assert_eq!(proposal.targets().len(), 7);
-            assert!(!proposal.awaits_extra_promises(), "it has come further");
-            assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Pending);
+            assert!(!proposal.awaits_extra_promises(), "phase 1 is over");
+            assert_eq!(proposal.on_promise_timeout(), Pending);
         }
     }
 
@@ -346,13 +333,10 @@ mod tests {
             proposal.on_promise(NodeId(1), Promise { accepted: accepted.clone(), latest: 0 });
             let progress = proposal.on_promise(NodeId(2), Promise { accepted, latest: 0 });
             if is_barrier {
-                assert_eq!(
-                    (progress, proposal.on_promise_timeout()),
-                    (ProposalProgress::Pending, ProposalProgress::Promised)
-                );
+                assert_eq!((progress, proposal.on_promise_timeout()), (Pending, Promised));
                 assert_eq!(proposal.change, found);
             } else {
-                assert_eq!(progress, ProposalProgress::MustFreeze);
+                assert_eq!(progress, MustFreeze);
             }
         }
     }
@@ -369,14 +353,14 @@ mod tests {
         let mut proposal = new_proposal();
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
-        assert_eq!(proposal.on_promise(NodeId(3), promise(None)), ProposalProgress::Promised);
+        assert_eq!(proposal.on_promise(NodeId(3), promise(None)), Promised);
         assert!(proposal.is_own && proposal.value.cleared_timestamp == 101);
 
         // The third member may also have accepted the change, in which case it is chosen.
         let mut proposal = new_proposal();
         proposal.on_promise(NodeId(1), promise(accepted()));
         proposal.on_promise(NodeId(2), promise(None));
-        assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Promised);
+        assert_eq!(proposal.on_promise_timeout(), Promised);
         assert_eq!((proposal.is_own, &proposal.change), (false, &stale));
         let mut proposal = new_proposal();
         proposal.on_promise(NodeId(1), promise(accepted()));
@@ -389,14 +373,13 @@ mod tests {
     fn change_without_moves_needs_a_majority() {
         let base = topology(3, 3);
         let mut proposal = proposal(&base, &Change::Clear(7, 1));
-        let full = promised();
-        assert_eq!(proposal.on_promise(NodeId(1), full.clone()), ProposalProgress::Pending);
-        assert_eq!(proposal.on_promise(NodeId(1), full.clone()), ProposalProgress::Pending);
-        assert_eq!(proposal.on_promise(NodeId(3), full), ProposalProgress::Pending);
-        assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Promised);
-        assert_eq!(proposal.on_accepted(NodeId(3)), ProposalProgress::Pending);
-        assert_eq!(proposal.on_accepted(NodeId(3)), ProposalProgress::Pending);
-        assert_eq!(proposal.on_accepted(NodeId(2)), ProposalProgress::Chosen);
+        for node in [1, 1, 3] {
+            assert_eq!(proposal.on_promise(NodeId(node), promised()), Pending);
+        }
+        assert_eq!(proposal.on_promise_timeout(), Promised);
+        assert_eq!(proposal.on_accepted(NodeId(3)), Pending);
+        assert_eq!(proposal.on_accepted(NodeId(3)), Pending);
+        assert_eq!(proposal.on_accepted(NodeId(2)), Chosen);
     }
 
     /// The flush covers every write that the promising members have accepted.
@@ -406,17 +389,12 @@ mod tests {
         let mut proposal = proposal(&base, &Change::Clear(7, 1));
         assert_eq!(proposal.targets().len(), 3);
         proposal.on_promise(NodeId(1), Promise { latest: 5, ..promised() });
-        assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Pending, "one is no majority");
+        assert_eq!(proposal.on_promise_timeout(), Pending, "no majority yet");
         let ahead = Promise { latest: 900, ..promised() };
-        assert_eq!(
-            proposal.on_promise(NodeId(3), ahead),
-            ProposalProgress::Pending,
-            "one may be ahead"
-        );
-        let mut timed_out = Proposal { promises: proposal.promises.clone(), ..proposal };
-        assert_eq!(timed_out.on_promise(NodeId(2), promised()), ProposalProgress::Promised);
-        assert_eq!(timed_out.value.cleared_timestamp, 901);
-        assert_eq!(timed_out.value.epoch, base.epoch + 1);
+        assert_eq!(proposal.on_promise(NodeId(3), ahead), Pending, "one may be ahead");
+        assert_eq!(proposal.on_promise(NodeId(2), promised()), Promised);
+        assert_eq!(proposal.value.cleared_timestamp, 901);
+        assert_eq!(proposal.value.epoch, base.epoch + 1);
     }
 
     /// An unreachable member's clock may be ahead by the drift limit.
@@ -430,17 +408,13 @@ mod tests {
             (at(10_600), 7, at(10_600) + 1),
             (900, at(10_400), at(10_400 + 250) + 1),
         ] {
-            let base = topology(3, 3).after(&Change::Clear(cleared, 1)).unwrap().unwrap();
+            let base = topology(3, 3).with(&Change::Clear(cleared, 1));
             let mut proposal = proposal(&base, &Change::Clear(cleared + 1, 1));
             (proposal.started_at, proposal.drift_max) = (at(10_000), Duration::from_millis(500));
             proposal.on_promise(NodeId(1), Promise { latest: 5, ..promised() });
-            assert_eq!(
-                proposal.on_promise_timeout(),
-                ProposalProgress::Pending,
-                "one is no majority"
-            );
+            assert_eq!(proposal.on_promise_timeout(), Pending, "no majority yet");
             proposal.on_promise(NodeId(3), Promise { latest, ..promised() });
-            assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Promised);
+            assert_eq!(proposal.on_promise_timeout(), Promised);
             assert_eq!(proposal.value.cleared_timestamp, cutoff);
         }
     }
@@ -453,7 +427,7 @@ mod tests {
         let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, other_change.clone()));
         proposal.on_promise(NodeId(1), Promise { accepted, latest: 0 });
         proposal.on_promise(NodeId(2), promised());
-        assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Promised);
+        assert_eq!(proposal.on_promise_timeout(), Promised);
         assert_eq!(proposal.change, other_change);
     }
 
@@ -461,12 +435,16 @@ mod tests {
     #[test]
     fn invalid_accepted_change_is_not_proposed() {
         let base = topology(3, 3);
-        for found in [Change::Clear(0, 0), Change::Leave(99, false), Change::Join(member(2))] {
+        for found in [
+            Change::Clear(0, 0),
+            Change::Leave { id: 99, is_forced: false },
+            Change::Join(member(2)),
+        ] {
             let mut proposal = proposal(&base, &Change::Clear(7, 1));
             let accepted = Some((Ballot { timestamp: 3, proposer: 2 }, found));
             proposal.on_promise(NodeId(1), Promise { accepted, latest: 0 });
             proposal.on_promise(NodeId(2), promised());
-            assert_eq!(proposal.on_promise_timeout(), ProposalProgress::Promised);
+            assert_eq!(proposal.on_promise_timeout(), Promised);
             assert!(proposal.is_own && proposal.change.is_flush());
         }
     }

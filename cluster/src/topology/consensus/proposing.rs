@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::time::Duration;
 
 use super::acceptor::Ballot;
@@ -15,6 +16,9 @@ use super::{
 use crate::model::{MemberId, NodeId};
 use crate::time::Instant;
 use crate::topology::{Change, EPOCH_MAX, Epoch, Refusal, Topology};
+
+/// Range of the random delay between an aborted proposal and the next one.
+const RETRY_DELAY_MS: Range<u64> = 20..200;
 
 /// Options of a change request: the tag for reporting its result, and whether it may lose data.
 #[derive(Clone, Copy, Debug, Default)]
@@ -43,12 +47,16 @@ impl ChangeRequest {
 }
 
 impl Consensus {
-    pub(super) fn request_change(
-        &mut self,
-        now: Instant,
-        ChangeOptions { tag, accepts_loss }: ChangeOptions,
-        change: Change,
-    ) {
+    /// Queues a change whose result is not awaited, unless it is already queued.
+    pub(super) fn enqueue_once(&mut self, now: Instant, change: Change) {
+        if !self.requested.iter().any(|it| it.change == change) {
+            self.request_change(now, ChangeOptions::default(), change);
+        }
+    }
+
+    /// Queues a change, or refuses it if the queue is full.
+    pub(super) fn request_change(&mut self, now: Instant, options: ChangeOptions, change: Change) {
+        let ChangeOptions { tag, accepts_loss } = options;
         if self.requested.len() >= REQUESTED_COUNT_MAX {
             if let Some(tag) = tag {
                 let refused = Failure::Refused(Refusal::Busy);
@@ -81,7 +89,7 @@ impl Consensus {
         let (change, value) = match self.requested.front().map(|it| it.after(&base)) {
             Some(Ok(Some(next))) => next,
             Some(Ok(None)) | Some(Err(_)) => {
-                let change_request = self.requested.pop_front().expect("a change is requested");
+                let change_request = self.requested.pop_front().expect("the queue is not empty");
                 let result = change_request.after(&base).map(|_| base.epoch());
                 self.finish_request(&change_request, result);
                 self.retry_at = (!self.requested.is_empty()).then_some(now);
@@ -92,6 +100,7 @@ impl Consensus {
             }
             None => return,
         };
+        // A ballot has the layout of a hybrid timestamp: milliseconds above a 16-bit counter.
         let wall = (self.wall.as_millis() << 16).min(Ballot::TIMESTAMP_MAX - 1);
         let ballot_floor = self.ballot_min.max(self.durable.vote.promised.timestamp).max(wall);
         if ballot_floor >= Ballot::TIMESTAMP_MAX {
@@ -105,7 +114,8 @@ impl Consensus {
         let ballot = Ballot { timestamp: self.ballot_min, proposer: self.own.member.id };
         let mut proposal = Proposal::new(base, self.stamp, change, value, ballot);
         proposal.is_own = is_requested;
-        (proposal.started_at, proposal.drift_max) = (wall, self.own.drift_max);
+        proposal.started_at = wall;
+        proposal.drift_max = self.own.drift_max;
         proposal.requested_count = self.requested.len();
         proposal.is_barrier |= self.must_freeze;
         self.promise_deadline = proposal.awaits_extra_promises().then_some(now + PROMISE_TIMEOUT);
@@ -125,7 +135,7 @@ impl Consensus {
     /// Holds the change requests of a non-member until it becomes a member or they time out.
     fn wait_for_membership(&mut self, now: Instant) {
         while self.requested.front().is_some_and(|it| it.until <= now) {
-            let change_request = self.requested.pop_front().expect("a change is requested");
+            let change_request = self.requested.pop_front().expect("the queue is not empty");
             self.finish_request(&change_request, Err(Refusal::NoMajority));
         }
         self.retry_at = self.requested.front().map(|it| it.until);
@@ -153,16 +163,15 @@ impl Consensus {
 
     /// Sends the request for the current phase. A joining node also receives the current topology.
     pub(super) fn send_to_targets(&mut self) {
-        let (proposal, _) = self.proposal.as_ref().expect("a proposal is open");
+        let (proposal, _) = self.proposal.as_ref().expect("a proposal is in flight");
         for (member, is_new) in proposal.receivers() {
             let update = if is_new {
-                TopologyUpdate::Snapshot(Box::new(proposal.base.clone()))
+                TopologyUpdate::snapshot(&proposal.base)
             } else {
                 TopologyUpdate::Nothing
             };
-            let output =
-                ConsensusOutput::PeerRequest(self.address_of(member), proposal.request(update));
-            self.outputs.push_back(output);
+            let to = self.address_of(member);
+            self.outputs.push_back(ConsensusOutput::PeerRequest(to, proposal.request(update)));
         }
     }
 
@@ -180,7 +189,7 @@ impl Consensus {
             Some((proposal, _)) => proposal.request(update),
             None => Request::Learn(update),
         };
-        self.outputs.push_back(ConsensusOutput::PeerRequest(from, request));
+        self.send(from, request);
     }
 
     /// Returns the proposal with this ballot and the voter's node number. A non-member has no vote,
@@ -208,9 +217,9 @@ impl Consensus {
                 self.abort_proposal(now, Refusal::Busy);
             }
             ProposalProgress::Chosen => {
-                let (proposal, _) = self.proposal.take().expect("a proposal is open");
-                let (fulfilled, cutoff) =
-                    (self.take_fulfilled(&proposal), proposal.pending_cutoff());
+                let (proposal, _) = self.proposal.take().expect("a proposal is in flight");
+                let fulfilled = self.take_fulfilled(&proposal);
+                let cutoff = proposal.pending_cutoff();
                 self.notify_learners(now, proposal);
                 self.complete_requests(now, fulfilled, cutoff);
             }
@@ -251,12 +260,11 @@ impl Consensus {
             let update = if known.contains(&address) {
                 TopologyUpdate::Changes { base: before, changes: vec![change.clone()], latest }
             } else {
-                TopologyUpdate::Snapshot(Box::new(value.clone()))
+                TopologyUpdate::snapshot(&value)
             };
             ConsensusOutput::PeerRequest(address, Request::Learn(update))
         };
-        let mut learn_requests: VecDeque<ConsensusOutput> =
-            addresses.into_iter().map(learn_request).collect();
+        let mut learn_requests: VecDeque<_> = addresses.into_iter().map(learn_request).collect();
         // A sole member treats an unpersisted change as not chosen, so it must persist before it
         // announces.
         if base.members.len() > 1 {
@@ -276,11 +284,12 @@ impl Consensus {
         if has_timed_out && let Some(change_request) = self.requested.pop_front() {
             self.finish_request(&change_request, Err(refusal));
         }
-        let delay = Duration::from_millis(self.rng.u64(20..200));
+        let delay = Duration::from_millis(self.rng.u64(RETRY_DELAY_MS));
         let has_more = !self.requested.is_empty() || self.has_accepted();
         self.retry_at = has_more.then_some(now + delay);
     }
 
+    /// Reports the result of a request. A failed join is reported when that node asks again.
     pub(super) fn finish_request(
         &mut self,
         change_request: &ChangeRequest,

@@ -7,11 +7,10 @@ use super::update::{Stamp, TopologyUpdate};
 use crate::identity::{PublicKey, Sender};
 use crate::model::MemberId;
 use crate::topology::slots::{FILLED_COUNT_MAX, Filled};
-use crate::topology::{Change, DecodeError, Member, NAME_BYTES_MAX, Refusal};
+use crate::topology::{Change, DecodeError, Member, NAME_BYTES_MAX, Refusal, decode_checked};
 
 /// A request to another node. Every request has exactly one [`Response`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedRequest, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum Request {
     /// Requests the latest topology. The stamp identifies the sender's.
     Fetch(Stamp),
@@ -57,7 +56,6 @@ pub enum Request {
 
 /// The reply to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedResponse, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum Response {
     /// The update that brings the requester to this node's latest topology.
     Update(TopologyUpdate),
@@ -105,14 +103,9 @@ macro_rules! impl_codec {
             ///
             /// # Errors
             ///
-            /// Returns [`DecodeError`] for any other input.
+            /// Returns [`DecodeError`] if the bytes are malformed or a field is out of range.
             pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-                let mut aligned: rkyv::util::AlignedVec =
-                    rkyv::util::AlignedVec::with_capacity(bytes.len());
-                aligned.extend_from_slice(bytes);
-                let decoded: Self =
-                    rkyv::from_bytes::<_, rancor::Error>(&aligned).map_err(|_| DecodeError)?;
-                if decoded.is_valid() { Ok(decoded) } else { Err(DecodeError) }
+                decode_checked(bytes, Self::is_valid)
             }
         }
     )*};
@@ -141,15 +134,14 @@ impl Request {
         match self {
             Self::Fetch(_) => true,
             Self::Join { member, replaces, .. } => {
-                crate::topology::is_valid(member) && replaces.len() <= NAME_BYTES_MAX
+                member.is_valid() && replaces.len() <= NAME_BYTES_MAX
             }
             // A node without a topology cannot vote on the next one.
             Self::Prepare { update, base, ballot, .. } => {
                 update.is_valid() && base.epoch > 0 && ballot.is_valid()
             }
             Self::Accept { update, base, ballot, change } => {
-                let are_valid = update.is_valid() && base.epoch > 0 && ballot.is_valid();
-                are_valid && change.is_valid()
+                update.is_valid() && base.epoch > 0 && ballot.is_valid() && change.is_valid()
             }
             Self::Learn(update) => update.is_valid(),
             Self::Filled(filled) => filled.len() <= FILLED_COUNT_MAX,

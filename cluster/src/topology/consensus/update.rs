@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use rkyv::{Archive, Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::super::{Change, Topology};
+use crate::topology::{Change, Topology};
 
 /// Maximum number of changes that are retained, and that are sent in one update.
 const CHANGE_COUNT_MAX: usize = 256;
@@ -18,7 +18,6 @@ const CHANGE_COUNT_MAX: usize = 256;
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize,
 )]
-#[rkyv(archived = ArchivedStamp, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub struct Stamp {
     /// Epoch of the topology.
     pub epoch: u64,
@@ -30,7 +29,7 @@ impl Stamp {
     /// The stamp of a node that has no topology.
     pub const NONE: Self = Self { epoch: 0, hash: 0 };
 
-    /// Computes the stamp of a topology.
+    /// Computes the stamp of a topology, which requires serializing all of it.
     #[must_use]
     pub fn of(topology: &Topology) -> Self {
         Self { epoch: topology.epoch, hash: xxh3_64(&topology.encode()) }
@@ -39,7 +38,6 @@ impl Stamp {
 
 /// An update that brings another node to the latest chosen topology.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-#[rkyv(archived = ArchivedTopologyUpdate, attr(allow(missing_docs, reason = "documented on the source type")))]
 pub enum TopologyUpdate {
     /// The receiver is up to date.
     Nothing,
@@ -57,6 +55,10 @@ pub enum TopologyUpdate {
 }
 
 impl TopologyUpdate {
+    pub(super) fn snapshot(topology: &Topology) -> Self {
+        Self::Snapshot(Box::new(topology.clone()))
+    }
+
     pub(super) fn is_valid(&self) -> bool {
         match self {
             Self::Nothing => true,
@@ -80,7 +82,7 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Appends chosen changes.
+    /// Appends chosen changes and drops the oldest beyond [`CHANGE_COUNT_MAX`].
     pub(super) fn extend(&mut self, steps: Vec<Step>) {
         self.steps.extend(steps);
         let surplus = self.steps.len().saturating_sub(CHANGE_COUNT_MAX);
@@ -104,10 +106,10 @@ impl History {
 /// if a change does not apply.
 pub(super) fn apply_changes(
     base: &Topology,
-    stamp: Stamp,
+    mut stamp: Stamp,
     changes: &[Change],
 ) -> Option<(Topology, Stamp, Vec<Step>)> {
-    let (mut latest, mut stamp) = (base.clone(), stamp);
+    let mut latest = base.clone();
     let mut steps = Vec::with_capacity(changes.len());
     for change in changes {
         latest = latest.after(change).ok()??;
@@ -119,9 +121,9 @@ pub(super) fn apply_changes(
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::tests::{member, topology};
     use super::*;
     use crate::topology::Member;
+    use crate::topology::tests::{member, topology};
 
     /// A topology has the same stamp after a serialization round trip.
     #[test]
@@ -143,13 +145,11 @@ mod tests {
         let mut history = History::default();
         history.extend(steps);
         assert!(history.since(last, last).is_none() && history.since(Stamp::NONE, last).is_none());
-        let Some(TopologyUpdate::Changes { base: from, changes, latest: to }) =
-            history.since(second, last)
-        else {
-            panic!("they are remembered");
-        };
-        assert_eq!((from, to, changes.len()), (second, last, 2));
-        let known = base.after(&Change::Join(member(3))).unwrap().unwrap();
+        let changes = changes[1..].to_vec();
+        let update =
+            TopologyUpdate::Changes { base: second, changes: changes.clone(), latest: last };
+        assert_eq!(history.since(second, last), Some(update));
+        let known = base.with(&Change::Join(member(3)));
         let (reached, reached_stamp, _) = apply_changes(&known, second, &changes).unwrap();
         assert_eq!((reached, reached_stamp), (latest, last));
         for number in 0..1_000 {
@@ -162,8 +162,8 @@ mod tests {
     #[test]
     fn update_with_mismatched_epochs_is_invalid() {
         let received = |epochs: u64, changes: Vec<Change>| {
-            let (base, latest) =
-                (Stamp { epoch: 3, hash: 1 }, Stamp { epoch: 3 + epochs, hash: 2 });
+            let base = Stamp { epoch: 3, hash: 1 };
+            let latest = Stamp { epoch: 3 + epochs, hash: 2 };
             TopologyUpdate::Changes { base, changes, latest }.is_valid()
         };
         let count_max = CHANGE_COUNT_MAX;
@@ -172,9 +172,7 @@ mod tests {
         assert!(!received(count_max as u64 + 1, vec![Change::Nothing; count_max + 1]));
         assert!(!received(0, Vec::new()));
         assert!(!received(1, vec![Change::Nothing; 2]));
-        assert!(!received(
-            2,
-            vec![Change::Nothing, Change::Join(Member { weight: 0, ..member(4) })]
-        ));
+        let invalid = Change::Join(Member { weight: 0, ..member(4) });
+        assert!(!received(2, vec![Change::Nothing, invalid]));
     }
 }

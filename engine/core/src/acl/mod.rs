@@ -8,8 +8,8 @@ use sha2::{Digest as _, Sha256};
 
 use self::denied::{Denied, Reason};
 use self::rules::{KeyRule, Permissions, Selector, group};
-use crate::commands::Command;
 use crate::commands::scope::PermissionCheck;
+use crate::commands::{Command, key_use};
 use crate::pubsub::TopicKind;
 
 /// The user of connections that have not authenticated.
@@ -18,8 +18,8 @@ pub const DEFAULT: &str = "default";
 /// SHA-256 of a password.
 pub type PasswordDigest = [u8; 32];
 
-#[derive(Clone, Debug)]
-/// A user: a name, passwords and permissions.
+/// A user: a name, passwords and permissions. The default is disabled and has no permissions.
+#[derive(Clone, Debug, Default)]
 pub struct User {
     /// The user name. Contains no whitespace.
     pub name: String,
@@ -50,13 +50,6 @@ fn to_hex(digest: &PasswordDigest) -> String {
     digest.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A user without any permissions.
-impl Default for User {
-    fn default() -> Self {
-        Self::new("")
-    }
-}
-
 impl PermissionCheck for User {
     fn refusal(&self, command: &Command, args: &[&[u8]]) -> Option<String> {
         self.check(command, args).err().map(|denied| denied.sentence(self))
@@ -66,15 +59,7 @@ impl PermissionCheck for User {
 impl User {
     /// Creates a disabled user without permissions or passwords.
     pub fn new(name: &str) -> Self {
-        Self {
-            name: name.to_owned(),
-            is_on: false,
-            needs_no_password: false,
-            passwords: Vec::new(),
-            root: Selector::none(),
-            selectors: Vec::new(),
-            is_free: false,
-        }
+        Self { name: name.to_owned(), ..Self::default() }
     }
 
     /// Creates the default user, which has all permissions. With a password, connections must
@@ -140,7 +125,7 @@ impl User {
     /// Returns true if the user may receive notifications about `key`. Selectors are ignored,
     /// because they apply only to their own commands.
     pub fn may_read(&self, key: &[u8]) -> bool {
-        self.is_free || self.root.keys.iter().any(|rule| rule.allows(key, true, false))
+        self.is_free || self.root.keys.iter().any(|rule| rule.allows(key, key_use::READ))
     }
 
     /// Serializes the permissions as rules that [`User::with_permissions`] parses on another node.
@@ -149,11 +134,7 @@ impl User {
         std::iter::once(self.root.to_string()).chain(selectors).collect()
     }
 
-    /// Reconstructs a user of another node from its serialized permissions.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a rule is unknown to this version.
+    /// Reconstructs a user of another node. Fails if a rule is unknown to this version.
     pub(crate) fn with_permissions(name: &str, permissions: &str) -> Result<Self, String> {
         let mut user = Self::new(name);
         group(permissions.split(' '))?.iter().try_for_each(|rule| user.apply(rule))?;
@@ -180,7 +161,7 @@ impl User {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::table::command_of;
+    use crate::commands::table::{all, lookup};
 
     fn user(rules: &str) -> User {
         User::with_permissions("it", rules).unwrap()
@@ -188,8 +169,7 @@ mod tests {
 
     fn is_allowed(user: &User, request: &str) -> bool {
         let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
-        let command = command_of(args[0], || args.get(1).copied()).unwrap();
-        user.check(command, &args).is_ok()
+        user.check(lookup(&args).unwrap(), &args).is_ok()
     }
 
     #[test]
@@ -234,8 +214,7 @@ mod tests {
     fn unsupported_rules_change_no_permissions() {
         let rules = "+get +lpush +@list -swapdb +xinfo|stream +script|kill +json.get";
         let user = user(rules);
-        let allowed =
-            crate::commands::table::all().iter().filter(|it| user.root.permissions.has(it));
+        let allowed = all().iter().filter(|it| user.root.permissions.has(it));
         assert_eq!(allowed.map(|it| it.name).collect::<Vec<_>>(), ["get"]);
         assert!(user.describe().ends_with(rules));
     }
@@ -256,11 +235,8 @@ mod tests {
             for request in
                 ["GET a1", "APPEND a1 x", "CONFIG GET x", "FLUSHALL", "SET b1 x", "GET x"]
             {
-                assert_eq!(
-                    is_allowed(&first, request),
-                    is_allowed(&second, request),
-                    "{rules}: {request}"
-                );
+                let expected = is_allowed(&first, request);
+                assert_eq!(is_allowed(&second, request), expected, "{rules}: {request}");
             }
         }
         assert!(user("on nopass ~* +@all").is_free() && !user("on nopass ~* +@all -get").is_free());

@@ -4,8 +4,9 @@
 use std::fmt;
 
 use super::denied::{Denied, Reason};
-use super::{User, password_digest};
+use super::{PasswordDigest, User, password_digest};
 use crate::commands::absent::is_foreign;
+use crate::commands::key_use::KeyUse;
 use crate::commands::table::{all, place_of};
 use crate::commands::{Command, Flag, Run};
 use crate::glob;
@@ -28,7 +29,7 @@ impl KeyRule {
         *self == Self::all()
     }
 
-    pub(crate) fn allows(&self, key: &[u8], reads: bool, writes: bool) -> bool {
+    pub(crate) fn allows(&self, key: &[u8], KeyUse { reads, writes, .. }: KeyUse) -> bool {
         (self.reads || !reads)
             && (self.writes || !writes)
             && glob::matches(self.pattern.as_bytes(), key)
@@ -154,21 +155,19 @@ pub fn has_blanks(text: &str) -> bool {
     text.bytes().any(|byte| byte == 0 || byte == 0x0b || byte.is_ascii_whitespace())
 }
 
-/// Parses a SHA-256 digest from 64 lowercase hexadecimal digits.
-fn parse_digest(text: &str) -> Result<[u8; 32], String> {
-    let mut digest = [0; 32];
-    let invalid = || {
-        "The provided password hash must be exactly 64 characters and contain only lowercase hexadecimal characters".to_owned()
-    };
-    if text.len() != 64
-        || !text.bytes().all(|it| it.is_ascii_digit() || (b'a'..=b'f').contains(&it))
-    {
-        return Err(invalid());
+/// Parses the text after the prefix of a password rule: a plain password after `>` or `<`, and
+/// otherwise its digest as 64 lowercase hexadecimal digits.
+fn parse_password(prefix: char, text: &str) -> Result<PasswordDigest, String> {
+    if matches!(prefix, '>' | '<') {
+        return Ok(password_digest(text.as_bytes()));
     }
-    for (byte, at) in digest.iter_mut().zip((0..64).step_by(2)) {
-        *byte = u8::from_str_radix(&text[at..at + 2], 16).map_err(|_| invalid())?;
+    if text.len() != 64 || !text.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f')) {
+        let message = "The provided password hash must be exactly 64 characters and contain only \
+                       lowercase hexadecimal characters";
+        return Err(message.to_owned());
     }
-    Ok(digest)
+    let byte = |index: usize| u8::from_str_radix(&text[2 * index..][..2], 16);
+    Ok(std::array::from_fn(|index| byte(index).expect("the digits are hexadecimal")))
 }
 
 fn syntax_error() -> String {
@@ -205,17 +204,19 @@ pub struct Selector {
     pub(crate) channels: Vec<String>,
 }
 
-impl Selector {
-    pub(crate) fn none() -> Self {
+impl Default for Selector {
+    fn default() -> Self {
         Self { permissions: Permissions::none(), keys: Vec::new(), channels: Vec::new() }
     }
+}
 
+impl Selector {
     pub(crate) fn check(&self, command: &Command, words: &[&[u8]]) -> Result<(), Denied> {
         if !self.permissions.has(command) && !command.has(Flag::NoAuth) {
             return Err(Denied::new(Reason::Command, command.name.as_bytes()));
         }
         for (key, key_use) in command.uses_of(words) {
-            if !self.keys.iter().any(|rule| rule.allows(key, key_use.reads, key_use.writes)) {
+            if !self.keys.iter().any(|rule| rule.allows(key, key_use)) {
                 return Err(Denied::new(Reason::Key, key));
             }
         }
@@ -288,15 +289,13 @@ impl Selector {
             '&' => self.channels.push(rest.to_owned()),
             '~' | '%' => {
                 let (access, pattern) = rule.split_once('~').ok_or_else(syntax_error)?;
-                let access = access.to_ascii_uppercase();
-                let (reads, writes) = (
-                    !access.contains('W') || access.contains('R'),
-                    !access.contains('R') || access.contains('W'),
-                );
-                if !["", "%R", "%W", "%RW", "%WR"].contains(&access.as_str()) || pattern.is_empty()
-                {
-                    return Err(syntax_error());
-                }
+                let (reads, writes) = match access.to_ascii_uppercase().as_str() {
+                    _ if pattern.is_empty() => return Err(syntax_error()),
+                    "" | "%RW" | "%WR" => (true, true),
+                    "%R" => (true, false),
+                    "%W" => (false, true),
+                    _ => return Err(syntax_error()),
+                };
                 let rule = KeyRule { pattern: pattern.to_owned(), reads, writes };
                 if !self.keys.contains(&rule) {
                     self.keys.push(rule);
@@ -326,20 +325,10 @@ impl User {
     ///
     /// Returns the reason if the rule is invalid.
     pub fn apply(&mut self, rule: &str) -> Result<(), String> {
-        self.apply_keyword(rule)?;
-        self.is_free = self.root.permissions.is_all() && self.root.keys.iter().any(KeyRule::is_all);
-        Ok(())
-    }
-
-    /// Applies a keyword rule, such as `on` or `reset`.
-    fn apply_keyword(&mut self, rule: &str) -> Result<(), String> {
         match rule.to_ascii_lowercase().as_str() {
             "on" => self.is_on = true,
             "off" => self.is_on = false,
-            "nopass" => {
-                self.needs_no_password = true;
-                self.passwords.clear();
-            }
+            "nopass" => self.set_password(None),
             "resetpass" => {
                 self.needs_no_password = false;
                 self.passwords.clear();
@@ -347,8 +336,9 @@ impl User {
             "clearselectors" => self.selectors.clear(),
             "sanitize-payload" | "skip-sanitize-payload" => {}
             "reset" => *self = Self::new(&self.name),
-            _ => return self.apply_prefixed(rule),
+            _ => self.apply_prefixed(rule)?,
         }
+        self.is_free = self.root.permissions.is_all() && self.root.keys.iter().any(KeyRule::is_all);
         Ok(())
     }
 
@@ -357,36 +347,22 @@ impl User {
         let (prefix, rest) = split_prefix(rule)?;
         match prefix {
             '>' | '#' => {
-                let password = if prefix == '>' {
-                    password_digest(rest.as_bytes())
-                } else {
-                    parse_digest(rest)?
-                };
+                let password = parse_password(prefix, rest)?;
                 self.needs_no_password = false;
                 if !self.passwords.contains(&password) {
                     self.passwords.push(password);
                 }
             }
             '<' | '!' => {
-                let password = if prefix == '<' {
-                    password_digest(rest.as_bytes())
-                } else {
-                    parse_digest(rest)?
-                };
-                let previous_len = self.passwords.len();
-                self.passwords.retain(|it| *it != password);
-                if self.passwords.len() == previous_len {
-                    return Err(
-                        "The password you are trying to remove from the user does not exist"
-                            .to_owned(),
-                    );
-                }
+                let password = parse_password(prefix, rest)?;
+                let missing = "The password you are trying to remove from the user does not exist";
+                let index = self.passwords.iter().position(|it| *it == password).ok_or(missing)?;
+                self.passwords.remove(index);
             }
             '(' => {
-                let mut selector = Selector::none();
-                for rule in
-                    rest.strip_suffix(')').ok_or_else(syntax_error)?.split_ascii_whitespace()
-                {
+                let mut selector = Selector::default();
+                let rules = rest.strip_suffix(')').ok_or_else(syntax_error)?;
+                for rule in rules.split_ascii_whitespace() {
                     // In the ACL file, this parenthesis would close the selector.
                     if rule.ends_with(')') {
                         return Err(syntax_error());

@@ -5,7 +5,7 @@
 
 use gridkv_cluster::WallTime;
 
-use crate::commands::{integer, is_word};
+use crate::commands::{integer, is_word, parse_number};
 
 /// The name and the arguments of a command.
 pub(super) type Args = Vec<Vec<u8>>;
@@ -35,12 +35,12 @@ pub(super) fn canonicalize(args: &mut Args, now: WallTime) {
 /// Moves the `FIELDS` clause to the end. Redis accepts options after the field list and logs them
 /// there, but Valkey and GridKV reject that order.
 fn move_fields_last(args: &mut Args, args_per_field: usize) {
-    let len = |at: usize| {
-        let count = usize::try_from(integer(args.get(at + 1)?).ok()?).ok()?;
+    let clause_len = |at: usize| {
+        let count: usize = parse_number(args.get(at + 1)?)?;
         count.checked_mul(args_per_field)?.checked_add(2).filter(|len| *len <= args.len() - at)
     };
     if let Some(at) = fields_position(args)
-        && let Some(len) = len(at)
+        && let Some(len) = clause_len(at)
     {
         args[at..].rotate_left(len);
     }
@@ -71,14 +71,16 @@ fn make_expiry_absolute(args: &mut Args, now: WallTime) {
                 if (is_word(&args[at], "EX") || is_word(&args[at], "PX"))
                     && let Some(time) = args.get(at + 1).and_then(|it| to_absolute(it, unit_millis))
                 {
-                    (args[at], args[at + 1]) = (b"PXAT".to_vec(), time);
+                    args[at] = b"PXAT".to_vec();
+                    args[at + 1] = time;
                 }
             }
             return;
         }
     };
     if let Some(time) = args.get(2).and_then(|amount| to_absolute(amount, unit_millis)) {
-        (args[0], args[2]) = (name.into(), time);
+        args[0] = name.into();
+        args[2] = time;
     }
 }
 
@@ -90,7 +92,7 @@ fn is_comparison(arg: &[u8]) -> bool {
 /// Returns the positions of the options of a command that can set an expiry, skipping operands that
 /// may be any string.
 fn option_positions(args: &Args) -> Vec<usize> {
-    let pair_count = || usize::try_from(integer(args.get(1)?).ok()?).ok();
+    let pair_count = || parse_number::<usize>(args.get(1)?);
     let (mut at, end) = match &args[0][..] {
         b"set" => (3, args.len()),
         b"getex" | b"increx" => (2, args.len()),

@@ -12,8 +12,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::canonical::{Args, canonicalize};
 use crate::commands::absent::{family_of, is_of_bundled_module};
-use crate::commands::table::command_of;
-use crate::commands::{Command, Flag, integer, is_word, text};
+use crate::commands::table::lookup;
+use crate::commands::{Command, Flag, is_word, parse_number, text};
 use crate::rdb::{NotRestored, restore};
 
 /// The effect of a command. Keys are identified by argument position.
@@ -42,15 +42,12 @@ pub(super) enum Operation {
 
 /// `RENAME`, `RENAMENX`, `COPY` or `MOVE` of the key at position 1.
 pub(super) struct Transfer {
+    /// The position of the target key.
     pub(super) target: usize,
     /// `None` for the selected database.
     pub(super) database: Option<u64>,
     pub(super) keeps_source: bool,
     pub(super) replaces_target: bool,
-}
-
-fn parse_number<T: TryFrom<i64>>(arg: &[u8]) -> Option<T> {
-    integer(arg).ok()?.try_into().ok()
 }
 
 impl Operation {
@@ -75,9 +72,7 @@ impl Operation {
             (b"select", [database]) => Self::Select(parse_number(database).unwrap_or(u64::MAX)),
             (b"flushall", _) => Self::FlushAll,
             (b"flushdb", _) => Self::FlushDatabase,
-            (b"swapdb", [one, other]) => {
-                Self::SwapDatabases(parse_number(one)?, parse_number(other)?)
-            }
+            (b"swapdb", [a, b]) => Self::SwapDatabases(parse_number(a)?, parse_number(b)?),
             (b"cluster", [action, slot, ..]) if is_word(action, "FLUSHSLOT") => {
                 Self::FlushSlots(vec![parse_number(slot)?..=parse_number(slot)?])
             }
@@ -112,8 +107,7 @@ impl Operation {
     /// Classifies a command of the command table.
     fn classify_supported(args: &Args) -> Option<Self> {
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
-        let command = command_of(args[0], || args.get(1).copied());
-        let command = command.filter(|command| !command.has(Flag::Internal))?;
+        let command = lookup(&args).filter(|command| !command.has(Flag::Internal))?;
         if !command.has(Flag::Write) {
             return Some(Self::None);
         }
@@ -182,11 +176,9 @@ fn store_target(args: &Args, mut at: usize) -> Vec<usize> {
 /// Returns the type in the payload of a failed `RESTORE`, if it failed because GridKV does not
 /// store that type.
 pub(super) fn restored_type(args: &Args, value_bytes_max: usize) -> Option<&'static str> {
-    match (&args[0][..], args.get(3)) {
-        (b"restore", Some(payload)) => match restore(payload, value_bytes_max) {
-            Err(NotRestored::Other(kind)) => Some(kind),
-            _ => None,
-        },
+    let payload = args.get(3).filter(|_| args[0] == b"restore")?;
+    match restore(payload, value_bytes_max) {
+        Err(NotRestored::Other(kind)) => Some(kind),
         _ => None,
     }
 }

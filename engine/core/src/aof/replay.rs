@@ -7,11 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
-use std::sync::Arc;
 
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_cluster::{Slot, TokenKey, ValueType, WallTime};
-use gridkv_storage::{Durability, Storage};
+use gridkv_storage::Storage;
 
 use super::canonical::{Args, canonicalize, keeps_expiry, remove_conditions};
 use super::operation::{Operation, Transfer, restored_type};
@@ -19,7 +18,7 @@ use crate::account::WorkBudget;
 use crate::clock::ManualClock;
 use crate::commands::failure::Failure;
 use crate::commands::scope::{TransactionScope, run_request};
-use crate::commands::{Command, Run, integer, is_word, text};
+use crate::commands::{Command, Run, is_word, parse_number, text};
 use crate::error::Error;
 use crate::rdb::{Entry, Value, library_name};
 use crate::resp::Protocol;
@@ -126,22 +125,11 @@ impl Replay {
         now: WallTime,
         libraries: &[String],
     ) -> Self {
-        let options = ShardOptions {
-            token_key,
-            durability: Durability::Commit,
-            value_bytes_max,
-            longest_value: Arc::default(),
-            changed: Rc::default(),
-        };
+        let options = ShardOptions::new(token_key, value_bytes_max);
+        // The clock stays at the epoch, so nothing expires.
+        let budget = WorkBudget::new(Rc::new(ManualClock::default()));
         Self {
-            // Its clock stays at the epoch, so nothing expires.
-            shard: Shard::new(
-                0,
-                1,
-                store,
-                options,
-                WorkBudget::new(Rc::new(ManualClock::default())),
-            ),
+            shard: Shard::new(0, 1, store, options, budget),
             now,
             databases: BTreeMap::new(),
             selected: 0,
@@ -154,10 +142,6 @@ impl Replay {
     }
 
     /// Adds a key of the dump.
-    ///
-    /// # Errors
-    ///
-    /// [`OutOfMemory`].
     pub fn load(&mut self, Entry { database, key, value, expires_at }: Entry) -> Result {
         let state = match value {
             Value::String(value) => self.store(ValueType::String, &value, expires_at)?,
@@ -175,8 +159,8 @@ impl Replay {
         self.selected = 0;
     }
 
-    /// Applies a logged command. The cost is that of the command on an in-memory node, plus `O(log
-    /// n)` per key.
+    /// Applies a logged command. The cost is that of the command on an in-memory node, plus
+    /// `O(log n)` per key.
     ///
     /// # Errors
     ///
@@ -188,9 +172,9 @@ impl Replay {
             Operation::Select(database) => self.selected = database,
             Operation::FlushAll => {
                 self.is_dump_flushed = true;
-                std::mem::take(&mut self.databases)
-                    .into_values()
-                    .for_each(|it| self.release_all(it));
+                for database in std::mem::take(&mut self.databases).into_values() {
+                    self.release_all(database);
+                }
             }
             Operation::FlushDatabase => {
                 let flushed = std::mem::take(self.database(self.selected));
@@ -267,12 +251,10 @@ impl Replay {
 
     fn flush_slots(&mut self, slots: RangeInclusive<u16>) {
         let (first, last) = slots.into_inner();
-        let Some(is_flushed_flags) = self.is_slot_flushed.get_mut(first.into()..=last.into())
-        else {
-            return;
-        };
-        is_flushed_flags.fill(true);
-        let (range, mut flushed) = ((first, Vec::new())..(last + 1, Vec::new()), Vec::new());
+        let Some(flags) = self.is_slot_flushed.get_mut(first.into()..=last.into()) else { return };
+        flags.fill(true);
+        let range = (first, Vec::new())..(last + 1, Vec::new());
+        let mut flushed = Vec::new();
         for database in self.databases.values_mut() {
             flushed.extend(database.keys.extract_if(range.clone(), |_, _| true));
         }
@@ -292,7 +274,7 @@ impl Replay {
 
     fn store(&mut self, kind: ValueType, value: &[u8], expires_at: Option<u64>) -> Result<State> {
         let id = self.new_id();
-        let time = expires_at.map(|at| WallTime::from_millis(at.min(WallTime::MAX.as_millis())));
+        let time = expires_at.map(WallTime::from_millis);
         match self.shard.write_as(self.shard.key(&id), kind, value, time) {
             Ok(_) => Ok(State::Exact(id)),
             Err(Error::OutOfMemory { .. }) => Err(OutOfMemory),
@@ -397,7 +379,8 @@ impl Replay {
             !key_use.writes
                 && matches!(self.state(key), Some(State::Skipped(Reason::Inexact(_), _)))
         });
-        let (keeps_expiry, mut must_execute) = (keeps_expiry(args), false);
+        let keeps_expiry = keeps_expiry(args);
+        let mut must_execute = false;
         for (key, key_use) in uses.into_iter().filter(|(_, key_use)| key_use.writes) {
             let is_deleted = key_use.flags.contains(&"delete") && command.group != "hash";
             let is_replaced = is_deleted || key_use.flags.contains(&"OW");
@@ -448,7 +431,7 @@ impl Replay {
 
 /// Returns the expiry that a canonical command of the `generic` group leaves on its key.
 fn expiry_set_by(args: &Args) -> Expiry {
-    let time = args.get(2).and_then(|arg| u64::try_from(integer(arg).ok()?).ok());
+    let time = args.get(2).and_then(|arg| parse_number::<u64>(arg));
     match (&args[0][..], time) {
         (b"persist", _) | (b"restore", Some(0)) => Expiry::Never,
         (b"pexpireat" | b"restore", Some(at)) => Expiry::At(at),
@@ -496,8 +479,7 @@ impl Recovered {
     pub fn into_keys(self) -> impl Iterator<Item = RecoveredKey> {
         let mut replay = self.replay;
         let databases = std::mem::take(&mut replay.databases).into_iter();
-        let keys =
-            databases.flat_map(|(number, it)| it.keys.into_iter().map(move |key| (number, key)));
+        let keys = databases.flat_map(|(number, db)| std::iter::repeat(number).zip(db.keys));
         keys.filter_map(move |(database, ((_, key), state))| {
             let (value, expires_at) = match state {
                 State::Exact(id) => match replay.record(&id)? {

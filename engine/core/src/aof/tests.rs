@@ -1,28 +1,20 @@
 use gridkv_cluster::hash::Fields;
-use gridkv_cluster::{ShardRange, Slot, TokenKey, ValueType, WallTime};
-use gridkv_storage::{Eviction, MemoryStorage, Options, Tombstones};
+use gridkv_cluster::{ShardRange, Slot, ValueType, WallTime};
+use gridkv_storage::{MemoryStorage, Options};
 use proptest::prelude::*;
 
 use super::operation::Operation;
 use super::*;
 use crate::commands::{Flag, table, text};
+use crate::machine::tests::{store_options, token_key};
 use crate::rdb::{Entry, Value, dump};
 
 const NOW: WallTime = WallTime::from_millis(1_000_000);
 const VALUE_BYTES_MAX: usize = 100;
 
 fn replay(memory_bytes_max: Option<u64>) -> Replay {
-    let token_key = TokenKey::new([1; TokenKey::BYTES]);
-    let store = MemoryStorage::new(&Options {
-        range: ShardRange::new(0, 1),
-        token_key: token_key.clone(),
-        disk: None,
-        memory_bytes_max,
-        eviction: Eviction::Refuse,
-        tombstones: Tombstones::Drop,
-        seed: 0,
-    });
-    Replay::new(Box::new(store), token_key, VALUE_BYTES_MAX, NOW, &[])
+    let options = Options { memory_bytes_max, ..store_options(ShardRange::new(0, 1)) };
+    Replay::new(Box::new(MemoryStorage::new(&options)), token_key(), VALUE_BYTES_MAX, NOW, &[])
 }
 
 fn words(line: &str) -> Vec<Vec<u8>> {
@@ -65,7 +57,16 @@ fn recover(entries: &[Entry], commands: Vec<Vec<Vec<u8>>>) -> String {
     formatted.join(" ")
 }
 
-fn check(entries: &[Entry], cases: &[(&str, &str)]) {
+/// Replays each log on an empty dump, and compares the resulting keys.
+fn check(cases: &[(&str, &str)]) {
+    check_with_dump(&[], cases);
+}
+
+fn entry(database: u64, key: &str) -> Entry {
+    Entry { database, key: key.into(), value: Value::String(b"1".to_vec()), expires_at: None }
+}
+
+fn check_with_dump(entries: &[Entry], cases: &[(&str, &str)]) {
     for (log, expected) in cases {
         assert_eq!(recover(entries, log.split("; ").map(words).collect()), *expected, "{log}");
     }
@@ -85,114 +86,82 @@ fn every_write_command_of_the_table_is_replayed() {
 
 #[test]
 fn string_and_hash_commands_are_exact() {
-    check(
-        &[],
-        &[
-            ("SETNX n 40; INCR n", "n=41"),
-            ("MSETEX 2 a 1 b 2 NX PXAT 5000000; APPEND a x", "a=1x@5000000 b=2@5000000"),
-            ("SET d 1; DELEX d; SET e 1; DELIFEQ e 1", ""),
-            ("SET a 1; SET a 2 IFEQ 1; SET a 3 NX; RENAMENX a b; COPY b c", "b=2 c=2"),
-            ("SET a 1; BITOP OR a a a b; MSET c 1 c 2", "a=1 c=2"),
-            ("HSETEX h FIELDS 1 f v PXAT 7 FNX", "h={f=v@7}"),
-            ("HSET h f v FIELDS w; HPEXPIREAT h 7 FIELDS 1 FIELDS NX", "h={FIELDS=w@7,f=v}"),
-            ("HSET h f v; HGETEX h FIELDS 1 f PXAT 7", "h={f=v@7}"),
-        ],
-    );
+    check(&[
+        ("SETNX n 40; INCR n", "n=41"),
+        ("MSETEX 2 a 1 b 2 NX PXAT 5000000; APPEND a x", "a=1x@5000000 b=2@5000000"),
+        ("SET d 1; DELEX d; SET e 1; DELIFEQ e 1", ""),
+        ("SET a 1; SET a 2 IFEQ 1; SET a 3 NX; RENAMENX a b; COPY b c", "b=2 c=2"),
+        ("SET a 1; BITOP OR a a a b; MSET c 1 c 2", "a=1 c=2"),
+        ("HSETEX h FIELDS 1 f v PXAT 7 FNX", "h={f=v@7}"),
+        ("HSET h f v FIELDS w; HPEXPIREAT h 7 FIELDS 1 FIELDS NX", "h={FIELDS=w@7,f=v}"),
+        ("HSET h f v; HGETEX h FIELDS 1 f PXAT 7", "h={f=v@7}"),
+    ]);
 }
 
 #[test]
 fn past_expiry_can_be_extended() {
-    check(
-        &[],
-        &[
-            ("SET n 1 PXAT 9; INCR n; PEXPIREAT n 5000000 GT", "n=2@5000000"),
-            (
-                "HSETEX h PXAT 9 FIELDS 2 f 1 g 1; HINCRBY h f 1; HPERSIST h FIELDS 1 f",
-                "h={f=2,g=1@9}",
-            ),
-            ("HSET h f 1; PEXPIREAT h 9; HSET h g 2; RENAME h k; PERSIST k", "k={f=1,g=2}"),
-        ],
-    );
+    check(&[
+        ("SET n 1 PXAT 9; INCR n; PEXPIREAT n 5000000 GT", "n=2@5000000"),
+        ("HSETEX h PXAT 9 FIELDS 2 f 1 g 1; HINCRBY h f 1; HPERSIST h FIELDS 1 f", "h={f=2,g=1@9}"),
+        ("HSET h f 1; PEXPIREAT h 9; HSET h g 2; RENAME h k; PERSIST k", "k={f=1,g=2}"),
+    ]);
 }
 
 #[test]
 fn relative_expiry_counts_from_the_import() {
-    check(
-        &[],
-        &[
-            ("SETEX a 1 EX; PSETEX b 1 v; SET c EX EX 2", "a=EX@1001000 b=v@1000001 c=EX@1002000"),
-            ("SET a EX; SET a 1 IFEQ EX PX 5; MSETEX 1 EX 1 EX 1", "EX=1@1001000 a=1@1000005"),
-            ("MSET a 1 b 2; EXPIRE a 1 NX; GETEX b PX 1", "a=1@1001000 b=2@1000001"),
-            (
-                "HSETEX h FIELDS 1 f v EX 1; HSET h g v; HPEXPIRE h 1 FIELDS 1 g",
-                "h={f=v@1001000,g=v@1000001}",
-            ),
-        ],
-    );
+    check(&[
+        ("SETEX a 1 EX; PSETEX b 1 v; SET c EX EX 2", "a=EX@1001000 b=v@1000001 c=EX@1002000"),
+        ("SET a EX; SET a 1 IFEQ EX PX 5; MSETEX 1 EX 1 EX 1", "EX=1@1001000 a=1@1000005"),
+        ("MSET a 1 b 2; EXPIRE a 1 NX; GETEX b PX 1", "a=1@1001000 b=2@1000001"),
+        (
+            "HSETEX h FIELDS 1 f v EX 1; HSET h g v; HPEXPIRE h 1 FIELDS 1 g",
+            "h={f=v@1001000,g=v@1000001}",
+        ),
+    ]);
 }
 
 #[test]
 fn other_types_replace_and_release_keys() {
-    check(
-        &[],
-        &[
-            ("SET s 1; SADD a x; SUNIONSTORE s a", "a:set s:set"),
-            ("SET s 1; RPUSH l x; RENAME l s", "s:list"),
-            ("MSET s 1 STORE 2; SORT l BY STORE STORE s GET STORE", "STORE=2 s:list"),
-            (
-                "MSET s 1 STORE 2; GEORADIUSBYMEMBER g STORE 1 km STOREDIST s",
-                "STORE=2 s:sorted set",
-            ),
-            (
-                "LMOVE a b LEFT LEFT; XGROUP CREATE x g 0 MKSTREAM; ARSET r 0 v",
-                "a:list b:list r:array x:stream",
-            ),
-            ("RPUSH l x; LPOP l; INCR l; RPUSH m x; LPOP m; HSETNX m f v", "l=1 m={f=v}"),
-            (
-                "RPUSH l x; SET l 1 XX; SADD s x; MSETEX 1 s 2 XX KEEPTTL; ZADD z 1 x; DELEX z",
-                "l=1 s=2",
-            ),
-            ("RPUSH l x; PEXPIREAT l 9", "l:list@9"),
-            ("RPUSH l x; PEXPIREAT l 9; LPOP l; RPUSH l x", "l:list"),
-            ("RPUSH l x; PEXPIREAT l 9; SET l 1 KEEPTTL", "l?"),
-            ("SET user 1; BF.ADD filter user", "filter:module value user=1"),
-        ],
-    );
+    check(&[
+        ("SET s 1; SADD a x; SUNIONSTORE s a", "a:set s:set"),
+        ("SET s 1; RPUSH l x; RENAME l s", "s:list"),
+        ("MSET s 1 STORE 2; SORT l BY STORE STORE s GET STORE", "STORE=2 s:list"),
+        ("MSET s 1 STORE 2; GEORADIUSBYMEMBER g STORE 1 km STOREDIST s", "STORE=2 s:sorted set"),
+        (
+            "LMOVE a b LEFT LEFT; XGROUP CREATE x g 0 MKSTREAM; ARSET r 0 v",
+            "a:list b:list r:array x:stream",
+        ),
+        ("RPUSH l x; LPOP l; INCR l; RPUSH m x; LPOP m; HSETNX m f v", "l=1 m={f=v}"),
+        (
+            "RPUSH l x; SET l 1 XX; SADD s x; MSETEX 1 s 2 XX KEEPTTL; ZADD z 1 x; DELEX z",
+            "l=1 s=2",
+        ),
+        ("RPUSH l x; PEXPIREAT l 9", "l:list@9"),
+        ("RPUSH l x; PEXPIREAT l 9; LPOP l; RPUSH l x", "l:list"),
+        ("RPUSH l x; PEXPIREAT l 9; SET l 1 KEEPTTL", "l?"),
+        ("SET user 1; BF.ADD filter user", "filter:module value user=1"),
+    ]);
 }
 
 #[test]
 fn inexact_value_taints_what_depends_on_it() {
-    check(
-        &[],
-        &[
-            ("PFADD p a; APPEND p x; SET s 1; BITOP OR d s p; COPY p c", "c? d? p? s=1"),
-            ("SET p x; PFCOUNT p; SET q x; PFMERGE q p; SET q 1; PFADD r a; DEL r", "p? q=1"),
-            ("SET a 1; SETRANGE a 100 x; APPEND a y; SET b x; INCR b", "a? b?"),
-            ("MSET a 1 b 2; EVAL script 1 a b", "a? b=2"),
-            ("MSET a 1 b 2; NEW.COMMAND c b d", "a=1 b? c?"),
-            ("SET a 1; RENAME missing a", "a?"),
-        ],
-    );
-    check(&[], &[(&format!("MSET a {} b 2", "x".repeat(VALUE_BYTES_MAX + 1)), "a? b=2")]);
-    let zipmap = Entry {
-        database: 0,
-        key: b"h".to_vec(),
-        value: Value::Other("zipmap hash"),
-        expires_at: None,
-    };
-    check(&[zipmap], &[("HSET h f v", "h?")]);
+    check(&[
+        ("PFADD p a; APPEND p x; SET s 1; BITOP OR d s p; COPY p c", "c? d? p? s=1"),
+        ("SET p x; PFCOUNT p; SET q x; PFMERGE q p; SET q 1; PFADD r a; DEL r", "p? q=1"),
+        ("SET a 1; SETRANGE a 100 x; APPEND a y; SET b x; INCR b", "a? b?"),
+        ("MSET a 1 b 2; EVAL script 1 a b", "a? b=2"),
+        ("MSET a 1 b 2; NEW.COMMAND c b d", "a=1 b? c?"),
+        ("SET a 1; RENAME missing a", "a?"),
+    ]);
+    check(&[(&format!("MSET a {} b 2", "x".repeat(VALUE_BYTES_MAX + 1)), "a? b=2")]);
+    let zipmap = Entry { value: Value::Other("zipmap hash"), ..entry(0, "h") };
+    check_with_dump(&[zipmap], &[("HSET h f v", "h?")]);
 }
 
 #[test]
 fn keys_are_followed_across_databases() {
-    let entry = |database, key: &str| Entry {
-        database,
-        key: key.into(),
-        value: Value::String(b"1".to_vec()),
-        expires_at: None,
-    };
     let slot = Slot::of(b"a").number();
-    check(
+    check_with_dump(
         &[entry(0, "a"), entry(1, "b")],
         &[
             ("MOVE a 2; SELECT 1; MOVE b 0", "2/a=1 b=1"),

@@ -46,8 +46,7 @@ const FAMILIES: [(&str, &str); 8] = [
 
 /// Returns the unsupported data type that the Redis command `name` operates on, if any.
 pub fn family_of(name: &str) -> Option<&'static str> {
-    let contains_name =
-        |names: &str| names.split(' ').any(|candidate| candidate.eq_ignore_ascii_case(name));
+    let contains_name = |names: &str| names.split(' ').any(|it| it.eq_ignore_ascii_case(name));
     FAMILIES.iter().find(|(_, names)| contains_name(names)).map(|(family, _)| *family)
 }
 
@@ -90,7 +89,6 @@ pub(crate) fn is_foreign(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::table::all;
 
     #[test]
     fn families_contain_only_unsupported_commands() {

@@ -1,22 +1,19 @@
 //! Bitmap commands: SETBIT, GETBIT, BITCOUNT, BITPOS, BITOP and BITFIELD. Bit 0 is the most
 //! significant bit of the first byte.
 
-use super::failure::Failure;
+use super::failure::{Failure, Result};
 use super::key_use::{InOrder, READS, UPDATES};
 use super::scope::TransactionScope;
 use super::strings::{check_len, len_integer};
-use super::{KeyCall, integer, is_word};
+use super::{KeyCall, integer, is_word, parse_number};
 use crate::error::Error;
 use crate::resp::Reply;
-
-type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// Maximum number of bits in a value, as in Redis (512 MiB).
 const BIT_COUNT_MAX: u64 = 1 << 32;
 
-fn parse_bit_offset(word: &[u8]) -> Result<u64> {
-    let offset = integer(word).ok().and_then(|offset| u64::try_from(offset).ok());
-    offset.filter(|offset| *offset < BIT_COUNT_MAX).ok_or_else(invalid_offset)
+fn parse_bit_offset(arg: &[u8]) -> Result<u64> {
+    parse_number::<u64>(arg).filter(|offset| *offset < BIT_COUNT_MAX).ok_or_else(invalid_offset)
 }
 
 fn invalid_offset() -> Failure {
@@ -73,7 +70,7 @@ pub(crate) fn set_bit(call: &mut KeyCall<'_, '_>) -> Result {
 /// A range of bits, both ends inclusive.
 type BitRange = (u64, u64);
 
-/// Parses `start [end [BYTE | BIT]]` for a value of `len` bytes. Returns `None` for an empty range.
+/// Parses `[start [end [BYTE | BIT]]]` for a value of `len` bytes. An empty range is `None`.
 fn parse_range(words: &[&[u8]], len: usize) -> Result<Option<BitRange>> {
     let unit: i64 = match words.get(2) {
         None => 8,
@@ -82,7 +79,8 @@ fn parse_range(words: &[&[u8]], len: usize) -> Result<Option<BitRange>> {
         Some(_) => return Err(Failure::Syntax),
     };
     let count = len_integer(len) * (8 / unit);
-    let (start, end) = (integer(words[0])?, words.get(1).map_or(Ok(-1), |word| integer(word))?);
+    let start = words.first().map_or(Ok(0), |word| integer(word))?;
+    let end = words.get(1).map_or(Ok(-1), |word| integer(word))?;
     let to_absolute = |index: i64| if index < 0 { (count + index).max(0) } else { index };
     let (start, end) = (to_absolute(start), to_absolute(end).min(count - 1));
     if start > end {
@@ -94,28 +92,24 @@ fn parse_range(words: &[&[u8]], len: usize) -> Result<Option<BitRange>> {
 
 /// `BITCOUNT key [start [end [BYTE | BIT]]]`
 pub(crate) fn count(call: &mut KeyCall<'_, '_>) -> Result {
-    let words = &call.arguments[2..];
-    if words.len() > 3 {
+    let args = &call.arguments[2..];
+    if args.len() > 3 {
         return Err(Failure::Syntax);
     }
     let value = call.shard.read(call.key)?.map_or(&[][..], |record| record.value);
-    let range = if words.is_empty() {
-        (!value.is_empty()).then(|| (0, value.len() as u64 * 8 - 1))
-    } else {
-        // Two negative indexes before the start of the value both clamp to its first byte. Only
-        // BITCOUNT checks their order before clamping.
-        let end = |at: usize| words.get(at).and_then(|word| integer(word).ok());
-        let is_reversed = end(0).zip(end(1)).is_some_and(|(start, end)| end < start && start < 0);
-        parse_range(words, value.len())?.filter(|_| !is_reversed)
-    };
+    // Two negative indexes before the start of the value both clamp to its first byte. Only
+    // BITCOUNT checks their order before clamping.
+    let bound = |index: usize| integer(args.get(index)?).ok();
+    let is_reversed = bound(0).zip(bound(1)).is_some_and(|(start, end)| end < start && start < 0);
+    let range = parse_range(args, value.len())?.filter(|_| !is_reversed);
     let count = range.map_or(0, |(first, last)| {
         let bytes = &value[byte_index(first)..=byte_index(last)];
         let (words, rest) = bytes.as_chunks();
         let all: u64 = words.iter().map(|it| u64::from(u64::from_ne_bytes(*it).count_ones())).sum();
         let all = all + rest.iter().map(|byte| u64::from(byte.count_ones())).sum::<u64>();
-        let previous = (bytes[0] & !(0xff >> (first % 8))).count_ones();
+        let before = bytes[0] & !(0xff_u8 >> (first % 8));
         let after = bytes[bytes.len() - 1] & (0x7f_u8 >> (last % 8));
-        all - u64::from(previous + after.count_ones())
+        all - u64::from(before.count_ones() + after.count_ones())
     });
     call.reply.integer(i64::try_from(count).unwrap_or(i64::MAX));
     Ok(())
@@ -136,22 +130,14 @@ pub(crate) fn position(call: &mut KeyCall<'_, '_>) -> Result {
     if words.len() > 3 {
         return Err(Failure::Syntax);
     }
-    if !words.is_empty() {
-        // Invalid arguments are an error even if the key is absent.
-        parse_range(words, 0)?;
-    }
-    let found = call.shard.read(call.key)?;
-    let Some(value) = found.map(|record| record.value) else {
+    // Invalid arguments are an error even if the key is absent.
+    parse_range(words, 0)?;
+    let Some(value) = call.shard.read(call.key)?.map(|record| record.value) else {
         call.reply.integer(if target_bit { -1 } else { 0 });
         return Ok(());
     };
-    let range = if words.is_empty() {
-        (!value.is_empty()).then(|| (0, value.len() as u64 * 8 - 1))
-    } else {
-        parse_range(words, value.len())?
-    };
-    let found = range.and_then(|range| first_bit(value, range, target_bit));
-    let reply = match found {
+    let range = parse_range(words, value.len())?;
+    let reply = match range.and_then(|range| first_bit(value, range, target_bit)) {
         Some(at) => i64::try_from(at).unwrap_or(i64::MAX),
         None if !target_bit && words.len() < 2 && range.is_some() => len_integer(value.len()) * 8,
         None => -1,
@@ -186,11 +172,11 @@ fn first_bit(value: &[u8], (first, last): BitRange, target_bit: bool) -> Option<
 pub struct Combined {
     /// The first source, for the operations that treat it separately.
     first: Vec<u8>,
-    // The combination of the sources so far, excluding `first`.
+    /// The combination of the sources so far, excluding `first`.
     all: Vec<u8>,
     /// The bits that are set in more than one value.
     repeated: Vec<u8>,
-    /// True once `all` holds the final result.
+    /// True once `bits` holds the final result.
     is_finished: bool,
 }
 
@@ -276,7 +262,7 @@ impl Combined {
     }
 }
 
-/// Combines `all` with `value`, eight bytes at a time. The shorter one is padded with zeros.
+/// Combines `target` with `value`, eight bytes at a time. The shorter one is padded with zeros.
 fn merge(all: &mut Vec<u8>, value: &[u8], combine: impl Fn(u64, u64) -> u64) {
     all.resize(all.len().max(value.len()), 0);
     let (common, rest) = all.split_at_mut(value.len());
@@ -352,25 +338,22 @@ enum FieldStep {
 impl Field {
     fn parse(kind: &[u8], offset: &[u8]) -> Result<Self> {
         let invalid_type = || {
-            let text = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but \
-                        i64 is.";
+            let text = "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not \
+                        supported but i64 is.";
             Failure::text(text)
         };
-        let (sign, bits) = kind.split_first().ok_or_else(invalid_type)?;
-        let is_signed = match sign {
-            b'i' => true,
-            b'u' => false,
+        let (is_signed, bits) = match kind {
+            [b'i', bits @ ..] => (true, parse_number::<u32>(bits)),
+            [b'u', bits @ ..] => (false, parse_number::<u32>(bits)),
             _ => return Err(invalid_type()),
         };
-        let bits = integer(bits).ok().and_then(|bits| u32::try_from(bits).ok());
         let bits_max = if is_signed { 64 } else { 63 };
         let bits = bits.filter(|bits| (1..=bits_max).contains(bits)).ok_or_else(invalid_type)?;
         let (offset, factor) = match offset.strip_prefix(b"#") {
             Some(index) => (index, u64::from(bits)),
             None => (offset, 1),
         };
-        let offset = integer(offset).ok().and_then(|offset| u64::try_from(offset).ok());
-        let offset = offset.and_then(|offset| offset.checked_mul(factor));
+        let offset = parse_number::<u64>(offset).and_then(|offset| offset.checked_mul(factor));
         let is_in_range = |offset: &u64| offset.saturating_add(u64::from(bits)) <= BIT_COUNT_MAX;
         let offset = offset.filter(is_in_range).ok_or_else(invalid_offset)?;
         Ok(Self { is_signed, bits, offset })
@@ -511,7 +494,8 @@ pub(crate) fn field(call: &mut KeyCall<'_, '_>) -> Result {
         }
         Ok::<_, Failure>((is_written, replies))
     })?;
-    reply_numbers(call, &replies);
+    call.reply.array(replies.len());
+    replies.into_iter().for_each(|number| call.reply.integer_or_null(number));
     Ok(())
 }
 
@@ -525,19 +509,9 @@ pub(crate) fn read_field(call: &mut KeyCall<'_, '_>) -> Result {
         fields.push(field);
     }
     let value = call.shard.read(call.key)?.map_or(&[][..], |record| record.value);
-    let replies: Vec<Option<i64>> = fields.iter().map(|field| Some(field.get(value))).collect();
-    reply_numbers(call, &replies);
+    call.reply.array(fields.len());
+    fields.iter().for_each(|field| call.reply.integer(field.get(value)));
     Ok(())
-}
-
-fn reply_numbers(call: &mut KeyCall<'_, '_>, numbers: &[Option<i64>]) {
-    call.reply.array(numbers.len());
-    for number in numbers {
-        match number {
-            Some(number) => call.reply.integer(*number),
-            None => call.reply.null(),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -3,15 +3,13 @@
 use gridkv_cluster::WallTime;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::failure::Failure;
+use super::failure::{Failure, Result};
 use super::scope::TransactionScope;
 use super::strings::{Unit, add_floats, parse_float, positive_time};
-use super::{KeyCall, integer, is_word};
+use super::{KeyCall, integer, is_word, parse_number, text};
 use crate::error::Error;
-use crate::resp::Reply;
-use crate::shard::parse_integer;
-
-type Result<T = ()> = std::result::Result<T, Failure>;
+use crate::resp::{Protocol, Reply};
+use crate::shard::{Expiry, parse_integer};
 
 /// A condition on the current value of a key.
 #[derive(Clone, Copy)]
@@ -105,30 +103,21 @@ fn delete_only_if(call: &mut KeyCall<'_, '_>, only_if: OnlyIf<'_>) -> Result {
 }
 
 /// The arguments of `INCREX` after its key.
+#[derive(Default)]
 struct IncrementOptions<'a> {
     delta: Option<&'a [u8]>,
     is_float: bool,
     min: Option<&'a [u8]>,
     max: Option<&'a [u8]>,
     saturates: bool,
-    /// `Some(None)` removes the expiry.
-    expires_at: Option<Option<WallTime>>,
+    expiry: Option<Expiry>,
     /// If true, the expiry is set only when the key has none (`ENX`).
     only_if_no_expiry: bool,
     only_if: Option<OnlyIf<'a>>,
 }
 
 fn parse_increment<'a>(args: &[&'a [u8]], now: WallTime) -> Result<IncrementOptions<'a>> {
-    let mut parsed = IncrementOptions {
-        delta: None,
-        is_float: false,
-        min: None,
-        max: None,
-        saturates: false,
-        expires_at: None,
-        only_if_no_expiry: false,
-        only_if: None,
-    };
+    let mut parsed = IncrementOptions::default();
     let mut rest = args.iter().copied();
     while let Some(arg) = rest.next() {
         let is_float = is_word(arg, "BYFLOAT");
@@ -149,19 +138,19 @@ fn parse_increment<'a>(args: &[&'a [u8]], now: WallTime) -> Result<IncrementOpti
         } else if is_word(arg, "NX") || is_word(arg, "XX") {
             parsed.only_if = OnlyIf::parse(arg, &mut rest)?;
         } else {
-            let expires_at = if is_word(arg, "PERSIST") {
-                None
+            let expiry = if is_word(arg, "PERSIST") {
+                Expiry::Never
             } else {
                 let unit = Unit::of_option(arg).ok_or(Failure::Syntax)?;
                 let amount = rest.next().ok_or(Failure::Syntax)?;
-                Some(positive_time(unit, amount, now, "increx")?)
+                Expiry::At(positive_time(unit, amount, now, "increx")?)
             };
-            if parsed.expires_at.replace(expires_at).is_some() {
+            if parsed.expiry.replace(expiry).is_some() {
                 return Err(Failure::Syntax);
             }
         }
     }
-    let sets_expiry = matches!(parsed.expires_at, Some(Some(_)));
+    let sets_expiry = matches!(parsed.expiry, Some(Expiry::At(_)));
     if parsed.only_if_no_expiry && !sets_expiry { Err(Failure::Syntax) } else { Ok(parsed) }
 }
 
@@ -176,37 +165,37 @@ pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
     let (value, previous_expiry) = (record.map(|it| it.value), record.and_then(|it| it.expires_at));
     let is_allowed = options.only_if.is_none_or(|only_if| only_if.holds(value));
     let current = value.unwrap_or(b"0").to_vec();
-    let (is_applied, new, added) = if options.is_float {
-        add_float(&current, &options)
-    } else {
-        add_integer(&current, &options)
-    }?;
-    let is_applied = is_applied && is_allowed;
-    if is_applied {
-        let expires_at = match options.expires_at {
-            Some(at) if !options.only_if_no_expiry || previous_expiry.is_none() => at,
-            _ => previous_expiry,
-        };
-        call.shard.write_or_remove(call.key, new.as_bytes(), expires_at)?;
-    }
-    let unchanged = String::from_utf8_lossy(&current).into_owned();
+    let add = if options.is_float { add_float } else { add_integer };
+    let numbers = match add(&current, &options)?.filter(|_| is_allowed) {
+        Some(Increment { sum, added }) => {
+            let may_set_expiry = !options.only_if_no_expiry || previous_expiry.is_none();
+            let expiry = options.expiry.filter(|_| may_set_expiry).unwrap_or(Expiry::Keep);
+            let expires_at = expiry.resolve(call.shard.now(), previous_expiry);
+            call.shard.write_or_remove(call.key, sum.as_bytes(), expires_at)?;
+            [sum, added]
+        }
+        None => [text(&current), "0".to_owned()],
+    };
     call.reply.array(2);
-    for text in if is_applied { [new, added] } else { [unchanged, "0".to_owned()] } {
-        match text.parse::<i64>() {
+    for digits in numbers {
+        match digits.parse::<i64>() {
             Ok(number) if !options.is_float => call.reply.integer(number),
-            _ if call.reply.protocol() == crate::resp::Protocol::Resp3 => {
-                call.reply.double(text.parse().unwrap_or(f64::NAN));
+            _ if call.reply.protocol() == Protocol::Resp3 => {
+                call.reply.double(digits.parse().unwrap_or(f64::NAN));
             }
-            _ => call.reply.bulk(text.as_bytes()),
+            _ => call.reply.bulk(digits.as_bytes()),
         }
     }
     Ok(())
 }
 
-/// The result of an increment: whether it may be written, the new value, and the amount added.
-type IncrementResult = (bool, String, String);
+struct Increment {
+    sum: String,
+    added: String,
+}
 
-fn add_integer(current: &[u8], options: &IncrementOptions<'_>) -> Result<IncrementResult> {
+/// Returns `None` if the sum is out of bounds and may not saturate.
+fn add_integer(current: &[u8], options: &IncrementOptions<'_>) -> Result<Option<Increment>> {
     let current = parse_integer(current).ok_or(Failure::Store(Error::NotAnInteger))?;
     let delta = options.delta.map_or(Ok(1), integer)?;
     let min = options.min.map_or(Ok(i64::MIN), integer)?;
@@ -216,12 +205,11 @@ fn add_integer(current: &[u8], options: &IncrementOptions<'_>) -> Result<Increme
     }
     let sum = i128::from(current) + i128::from(delta);
     let clamped = sum.clamp(i128::from(min), i128::from(max));
-    let new = i64::try_from(clamped).expect("the sum is clamped");
-    let added = i128::from(new) - i128::from(current);
-    Ok((clamped == sum || options.saturates, new.to_string(), added.to_string()))
+    let added = (clamped - i128::from(current)).to_string();
+    Ok((clamped == sum || options.saturates).then(|| Increment { sum: clamped.to_string(), added }))
 }
 
-fn add_float(current: &[u8], options: &IncrementOptions<'_>) -> Result<IncrementResult> {
+fn add_float(current: &[u8], options: &IncrementOptions<'_>) -> Result<Option<Increment>> {
     let bound = |arg: Option<&[u8]>, other| {
         arg.map_or(Ok(other), |arg| parse_float(arg).ok_or(Failure::NotAFloat))
     };
@@ -232,18 +220,17 @@ fn add_float(current: &[u8], options: &IncrementOptions<'_>) -> Result<Increment
     let delta = options.delta.unwrap_or(b"1");
     let sum = add_floats(current, delta)?;
     let number = parse_float(sum.as_bytes()).ok_or(Failure::NotAFloat)?;
-    let text = |arg: Option<&[u8]>| super::text(arg.unwrap_or_default());
-    let new = match number {
-        _ if number < min => text(options.min),
-        _ if number > max => text(options.max),
-        _ => return Ok((true, sum, super::text(delta))),
+    let sum = match (options.min, options.max) {
+        (Some(bound), _) if number < min => text(bound),
+        (_, Some(bound)) if number > max => text(bound),
+        _ => return Ok(Some(Increment { sum, added: text(delta) })),
     };
     let negated = match current.strip_prefix(b"-") {
         Some(positive) => positive.to_vec(),
         None => [b"-", current].concat(),
     };
-    let added = add_floats(new.as_bytes(), &negated)?;
-    Ok((options.saturates, new, added))
+    let added = add_floats(sum.as_bytes(), &negated)?;
+    Ok(options.saturates.then_some(Increment { sum, added }))
 }
 
 /// `MSETEX numkeys key value [key value ...] [NX | XX]
@@ -255,8 +242,7 @@ pub(super) fn set_all(
     args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> Result {
-    let count = integer(args[1]).ok().and_then(|count| usize::try_from(count).ok());
-    let count = count.filter(|count| *count > 0);
+    let count = parse_number::<usize>(args[1]).filter(|count| *count > 0);
     let count = count.ok_or_else(|| Failure::text("ERR invalid numkeys value"))?;
     let pairs = count.checked_mul(2).and_then(|len| args[2..].split_at_checked(len));
     let (pairs, options) = pairs.ok_or_else(|| Failure::Arity("msetex".to_owned()))?;
@@ -279,7 +265,8 @@ pub(super) fn set_all(
             expires_at = Some(positive_time(unit, amount, now, "msetex")?);
         }
     }
-    let (mut is_allowed, mut memo) = (true, scope.take_memo());
+    let mut is_allowed = true;
+    let mut memo = scope.take_memo();
     // The first pass checks all keys, and the second writes them.
     scope.run_parts(&mut memo, 2 * count, |scope, _, at| {
         let pair = &pairs[at % count * 2..][..2];

@@ -3,18 +3,16 @@
 
 use gridkv_cluster::{ValueType, WallTime};
 
-use super::failure::Failure;
+use super::failure::{Failure, Result};
 use super::strings::Unit;
 use super::{KeyCall, integer, is_word};
-use crate::rdb::{NotRestored, dump as serialize, restore as deserialize};
-
-type Result<T = ()> = std::result::Result<T, Failure>;
+use crate::rdb;
 
 /// `DUMP key`
 pub(super) fn dump(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
     match call.shard.read_any(call.key)? {
-        Some(record) => call.reply.bulk(&serialize(record.value_type, record.value, now)),
+        Some(record) => call.reply.bulk(&rdb::dump(record.value_type, record.value, now)),
         None => call.reply.null(),
     }
     Ok(())
@@ -41,17 +39,8 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
     }
     let expires_at = parse_expiry(call.arguments[2], is_absolute, call.shard.now())?;
     let bytes_max = call.shard.value_bytes_max();
-    let (value_type, value) =
-        deserialize(call.arguments[3], bytes_max).map_err(|error| match error {
-            NotRestored::TooLong => {
-                Failure::text("ERR string exceeds maximum allowed size (max_value)")
-            }
-            NotRestored::Damaged => Failure::text("ERR DUMP payload version or checksum are wrong"),
-            NotRestored::Malformed => Failure::text("ERR Bad data format"),
-            NotRestored::Other(name) => Failure::text(format!(
-                "ERR Bad data format: unsupported type {name}; GridKV stores strings and hashes"
-            )),
-        })?;
+    let (value_type, value) = rdb::restore(call.arguments[3], bytes_max)
+        .map_err(|error| Failure::text(format!("ERR {error}")))?;
     match value_type {
         ValueType::String => call.shard.write_or_remove(call.key, &value, expires_at)?,
         _ => call.shard.write_as(call.key, value_type, &value, expires_at)?,
@@ -62,12 +51,11 @@ pub(super) fn restore(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// Returns the expiry of a restored key. A TTL of 0 means no expiry.
 fn parse_expiry(amount: &[u8], is_absolute: bool, now: WallTime) -> Result<Option<WallTime>> {
-    let amount = integer(amount)?;
-    if amount < 0 {
-        return Err(Failure::text("ERR Invalid TTL value, must be >= 0"));
-    }
     let unit = if is_absolute { Unit::MillisAt } else { Unit::Millis };
-    let instant =
-        || unit.instant(amount, now).ok_or_else(|| Failure::InvalidExpire("restore".to_owned()));
-    (amount > 0).then(instant).transpose()
+    let overflow = || Failure::InvalidExpire("restore".to_owned());
+    match integer(amount)? {
+        ..0 => Err(Failure::text("ERR Invalid TTL value, must be >= 0")),
+        0 => Ok(None),
+        amount => unit.instant(amount, now).map(Some).ok_or_else(overflow),
+    }
 }

@@ -5,7 +5,6 @@ use gridkv_cluster::Token;
 
 use super::Each;
 use super::failure::Failure;
-use crate::error::Error;
 use crate::reply_to::ReplyPart;
 use crate::resp::{Protocol, Reply};
 use crate::shard::{Key, Shard};
@@ -24,11 +23,8 @@ pub(super) fn run(
     Ok(match each {
         Each::Count(count) => ReplyPart::Count(count(shard, key)?),
         Each::Values => {
-            let mut reply = Reply::new(out, protocol);
-            match shard.read_if_string(key)? {
-                Some(record) => reply.bulk(record.value),
-                None => reply.null(),
-            }
+            let value = shard.read_if_string(key)?.map(|record| record.value);
+            Reply::new(out, protocol).bulk_or_null(value);
             ReplyPart::Reply
         }
         Each::Set => {
@@ -36,12 +32,4 @@ pub(super) fn run(
             ReplyPart::Reply
         }
     })
-}
-
-pub(super) fn exists(shard: &mut Shard, key: Key<'_>) -> Result<bool, Error> {
-    shard.uses(key)
-}
-
-pub(super) fn delete(shard: &mut Shard, key: Key<'_>) -> Result<bool, Error> {
-    shard.remove(key)
 }

@@ -7,6 +7,8 @@ use gridkv_cluster::wire::message::Reason;
 
 use crate::error::{Error, OnceRefusal};
 
+pub(crate) type Result<T = ()> = std::result::Result<T, Failure>;
+
 /// The reason why a command failed. Errors that Redis also has use the same text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "`Display` documents each variant")]
@@ -41,9 +43,7 @@ impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Syntax => f.write_str("ERR syntax error"),
-            Self::NotAnInteger | Self::Store(Error::NotAnInteger) => {
-                f.write_str("ERR value is not an integer or out of range")
-            }
+            Self::NotAnInteger => f.write_str("ERR value is not an integer or out of range"),
             Self::NotAFloat => f.write_str("ERR value is not a valid float"),
             Self::NoSuchKey => f.write_str("ERR no such key"),
             Self::Arity(name) => write!(f, "ERR wrong number of arguments for '{name}' command"),
@@ -62,15 +62,10 @@ impl fmt::Display for Failure {
             Self::Store(Error::WrongType) => {
                 f.write_str("WRONGTYPE Operation against a key holding the wrong kind of value")
             }
-            Self::Store(Error::Overflow) => {
-                f.write_str("ERR increment or decrement would overflow")
-            }
             Self::Store(Error::ValueTooLarge { .. }) => {
                 f.write_str("ERR string exceeds maximum allowed size (max_value)")
             }
-            Self::Store(Error::DiskFull) => {
-                write!(f, "DISKFULL {}", Error::DiskFull)
-            }
+            Self::Store(error @ Error::DiskFull) => write!(f, "DISKFULL {error}"),
             // Use the Redis error code, so that clients recognize it.
             Self::Store(error @ Error::LogFailed) => write!(f, "MISCONF {error}"),
             Self::Store(

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use gridkv_cluster::{NodeId, Timestamp, Version, WallTime};
 
-use super::failure::Failure;
+use super::failure::{Failure, Result};
 use super::scope::{PermissionCheck, TransactionScope, run_request};
-use super::table::command_of;
+use super::table::lookup;
 use super::time_limit::TimeLimit;
 use super::{Command, KeyCall, text};
 use crate::acl::User;
@@ -16,8 +16,6 @@ use crate::pubsub::published;
 use crate::resp::Protocol;
 use crate::shard::{RequestId, Shard};
 use crate::transaction::{Transaction, Watch};
-
-type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// CPU time limit of a single-key transaction. The replicas agree on it as one read-modify-write,
 /// which the owning core computes without yielding.
@@ -29,9 +27,9 @@ const PERMISSIONS: &[u8] = b"rights";
 /// Precedes the ID and sequence number of an exactly-once transaction.
 const ONCE: &[u8] = b"once";
 
-/// Encodes a single-key transaction as a command on that key: `GRIDKV BLOCK key version multi | one
-/// [once ID SEQUENCE] [rights USER RULES]`. Each request follows as its argument count and its
-/// arguments, or as 0 and its reply if the reply is already known.
+/// Encodes a single-key transaction as a command on that key:
+/// `GRIDKV BLOCK key version multi | one [once ID SEQUENCE] [rights USER RULES]`. Each request
+/// follows as its argument count and its arguments, or as 0 and its reply if that is already known.
 pub fn words_of(
     block: &Transaction,
     key: &[u8],
@@ -48,9 +46,8 @@ pub fn words_of(
         }
     };
     let kind = if block.is_multi() { "multi" } else { "one" };
-    let first = ["GRIDKV", "BLOCK"].map(|word| word.as_bytes().to_vec());
-    let mut words: Vec<Vec<u8>> = first.into();
-    words.extend([key.to_vec(), version.into_bytes(), kind.as_bytes().to_vec()]);
+    let head: [&[u8]; 5] = [b"GRIDKV", b"BLOCK", key, version.as_bytes(), kind.as_bytes()];
+    let mut words = Vec::from(head.map(<[u8]>::to_vec));
     if let Some((id, sequence)) = once {
         words.extend([ONCE.to_vec(), id.to_vec(), sequence.to_string().into_bytes()]);
     }
@@ -73,26 +70,20 @@ pub fn words_of(
 /// Parses the watch on a key: `any` for no watch, `none` for an absent key, or
 /// `TIMESTAMP.NODE[.FIELD_EXPIRY]`.
 fn parse_watch(key: &[u8], word: &[u8]) -> Result<Option<Watch>> {
-    let text = std::str::from_utf8(word).map_err(|_| Failure::Syntax)?;
-    let parse = |timestamp: &str, node: &str, expiry: Option<&str>| {
-        let version = Version {
-            timestamp: Timestamp(timestamp.parse().ok()?),
-            node: NodeId(node.parse().ok()?),
-        };
-        let millis: Option<u64> = expiry.map(str::parse).transpose().ok()?;
-        Some((
-            Some(version),
-            millis.map(|it| WallTime::from_millis(it.min(WallTime::MAX.as_millis()))),
-        ))
+    let (version, field_expires_at) = match word {
+        b"any" => return Ok(None),
+        b"none" => (None, None),
+        _ => {
+            let text = text(word);
+            let mut parts = text.splitn(3, '.');
+            let timestamp = parts.next().and_then(|it| it.parse().ok()).ok_or(Failure::Syntax)?;
+            let node = parts.next().and_then(|it| it.parse().ok()).ok_or(Failure::Syntax)?;
+            let millis =
+                parts.next().map(str::parse::<u64>).transpose().map_err(|_| Failure::Syntax)?;
+            let version = Version { timestamp: Timestamp(timestamp), node: NodeId(node) };
+            (Some(version), millis.map(WallTime::from_millis))
+        }
     };
-    let parsed = match text.splitn(3, '.').collect::<Vec<_>>()[..] {
-        ["any"] => return Ok(None),
-        ["none"] => Some((None, None)),
-        [timestamp, node] => parse(timestamp, node, None),
-        [timestamp, node, expiry] => parse(timestamp, node, Some(expiry)),
-        _ => None,
-    };
-    let (version, field_expires_at) = parsed.ok_or(Failure::Syntax)?;
     Ok(Some(Watch { key: key.to_vec(), version, field_expires_at }))
 }
 
@@ -105,13 +96,9 @@ fn take_user(words: &mut &[&[u8]]) -> Result<Option<User>> {
     user.map(Some).map_err(|_| Failure::Syntax)
 }
 
-/// Parses the sequence number of a request within its ID.
-///
-/// # Errors
-///
-/// [`Failure::NotAnInteger`].
+/// Parses the sequence number of a request within its ID: an integer from 0 to `i64::MAX`.
 pub fn parse_sequence(word: &[u8]) -> Result<u64> {
-    u64::try_from(super::integer(word)?).map_err(|_| Failure::NotAnInteger)
+    super::parse_number(word).ok_or(Failure::NotAnInteger)
 }
 
 /// `GRIDKV BLOCK key version multi | one ...`: sent between cluster nodes for a single-key MULTI,
@@ -170,7 +157,8 @@ fn run_requests(
     limit.start(&**scope.effort().clock());
     for request in requests {
         if limit.is_reached(&**scope.effort().clock()) {
-            let text = "ERR the transaction exceeded the limit of 50 ms for a single-key transaction in a cluster and changed nothing";
+            let text = "ERR the transaction exceeded the limit of 50 ms for a single-key \
+                        transaction in a cluster and changed nothing";
             return Err(Failure::text(text));
         }
         match request {
@@ -203,7 +191,7 @@ fn parse_requests<'w>(
             requests.push(TransactionRequest::Replied(request[0]));
             continue;
         }
-        let command = command_of(request[0], || request.get(1).copied()).ok_or(Failure::Syntax)?;
+        let command = lookup(request).ok_or(Failure::Syntax)?;
         let is_nested = command.name == "gridkv|block";
         if !command.runs_in_transaction() || is_nested || !command.takes(request.len()) {
             return Err(Failure::Syntax);

@@ -23,7 +23,7 @@ impl KeyUse {
 
 /// Checks the existence or metadata of a key. Any permission on the key is sufficient.
 const METADATA: KeyUse = KeyUse::new(&["RO"], false, false);
-const READ: KeyUse = KeyUse::new(&["RO", "access"], true, false);
+pub(crate) const READ: KeyUse = KeyUse::new(&["RO", "access"], true, false);
 /// Replaces the value.
 const SET: KeyUse = KeyUse::new(&["OW", "update"], false, true);
 /// Sets the value if the key is absent.
@@ -126,15 +126,14 @@ impl Command {
 #[cfg(test)]
 mod tests {
     use super::super::Flag;
-    use super::super::table::{all, command_of};
+    use super::super::table::{all, lookup};
 
     fn uses(request: &str) -> Vec<String> {
         let args: Vec<&[u8]> = request.split(' ').map(str::as_bytes).collect();
-        let command = command_of(args[0], || args.get(1).copied()).unwrap();
-        let describe = |(key, it): (&[u8], super::KeyUse)| {
-            format!("{} {}", String::from_utf8_lossy(key), it.flags.join(" "))
-        };
-        command.uses_of(&args).map(describe).collect()
+        let key_uses = lookup(&args).unwrap().uses_of(&args);
+        key_uses
+            .map(|(key, usage)| format!("{} {}", key.escape_ascii(), usage.flags.join(" ")))
+            .collect()
     }
 
     #[test]

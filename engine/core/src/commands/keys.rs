@@ -3,17 +3,24 @@
 use gridkv_cluster::hash::{Field, Fields};
 use gridkv_cluster::{ValueType, WallTime};
 
-use super::failure::Failure;
-use super::strings::{Unit, millis};
-use super::{KeyCall, integer, is_word};
-use crate::shard::Key;
+use super::failure::{Failure, Result};
+use super::strings::Unit;
+use super::{KeyCall, integer, is_word, text};
+use crate::shard::parse_integer;
 
-type Result<T = ()> = std::result::Result<T, Failure>;
+/// The replies of `TTL` and related commands for an absent key or field, and for a persistent one.
+pub(super) const TTL_ABSENT: i64 = -2;
+pub(super) const TTL_NO_EXPIRY: i64 = -1;
+
+/// The thresholds that determine the reply of `OBJECT ENCODING`.
+const LISTPACK_FIELD_COUNT_MAX: usize = 512;
+const LISTPACK_BYTES_MAX: usize = 64;
+const EMBSTR_BYTES_MAX: usize = 44;
 
 /// `TYPE key`
 pub(super) fn kind(call: &mut KeyCall<'_, '_>) -> Result {
-    call.reply
-        .simple(call.shard.inspect(call.key)?.map_or("none", |record| record.value_type.name()));
+    let record = call.shard.inspect(call.key)?;
+    call.reply.simple(record.map_or("none", |record| record.value_type.name()));
     Ok(())
 }
 
@@ -64,9 +71,7 @@ pub(super) fn parse_only_if(args: &[&[u8]]) -> Result<OnlyIf> {
             _ if is_word(arg, "XX") => &mut only_if.xx,
             _ if is_word(arg, "GT") => &mut only_if.gt,
             _ if is_word(arg, "LT") => &mut only_if.lt,
-            _ => {
-                return Err(Failure::text(format!("ERR Unsupported option {}", super::text(arg))));
-            }
+            _ => return Err(Failure::text(format!("ERR Unsupported option {}", text(arg)))),
         };
         *flag = true;
     }
@@ -112,18 +117,14 @@ pub(super) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
     Ok(())
 }
 
-/// Replies with `of(expiry, now)`, with -2 if the key is absent, or with -1 if it has no expiry.
-fn reply_expiry(call: &mut KeyCall<'_, '_>, of: impl FnOnce(i64, i64) -> i64) -> Result {
-    let now = i64::try_from(call.shard.now().as_millis()).unwrap_or(i64::MAX);
-    let reply = match call.shard.inspect(call.key)? {
-        None => -2,
-        Some(record) => match record.expires_at {
-            None => -1,
-            // The key was live at the lookup, but time may have passed since.
-            Some(at) => of(i64::try_from(at.as_millis()).unwrap_or(i64::MAX).max(now), now),
-        },
-    };
-    call.reply.integer(reply);
+/// Replies with `convert(expires_at, now)`, whose arguments are Unix times in milliseconds.
+fn reply_expiry(call: &mut KeyCall<'_, '_>, convert: impl FnOnce(u64, u64) -> u64) -> Result {
+    let now = call.shard.now().as_millis();
+    // The key was live at the lookup, but time may have passed since.
+    let convert = |at: WallTime| convert(at.as_millis().max(now), now).cast_signed();
+    let record = call.shard.inspect(call.key)?;
+    call.reply
+        .integer(record.map_or(TTL_ABSENT, |it| it.expires_at.map_or(TTL_NO_EXPIRY, convert)));
     Ok(())
 }
 
@@ -153,16 +154,14 @@ pub(super) fn object_encoding(call: &mut KeyCall<'_, '_>) -> Result {
         None => call.reply.null(),
         Some(record) if record.value_type == ValueType::Hash => {
             let fields = Fields::of(record.value);
-            let is_short = |field: Field<'_>| field.name.len().max(field.value.len()) <= 64;
-            let is_packed = fields.stored_count() <= 512
+            let is_short = |it: Field<'_>| it.name.len().max(it.value.len()) <= LISTPACK_BYTES_MAX;
+            let is_packed = fields.stored_count() <= LISTPACK_FIELD_COUNT_MAX
                 && !fields.has_expiries()
                 && fields.stored().all(is_short);
             call.reply.bulk(if is_packed { b"listpack" } else { b"hashtable" });
         }
-        Some(record) if crate::shard::parse_integer(record.value).is_some() => {
-            call.reply.bulk(b"int");
-        }
-        Some(record) if record.value.len() <= 44 => call.reply.bulk(b"embstr"),
+        Some(record) if parse_integer(record.value).is_some() => call.reply.bulk(b"int"),
+        Some(record) if record.value.len() <= EMBSTR_BYTES_MAX => call.reply.bulk(b"embstr"),
         Some(_) => call.reply.bulk(b"raw"),
     }
     Ok(())
@@ -170,21 +169,14 @@ pub(super) fn object_encoding(call: &mut KeyCall<'_, '_>) -> Result {
 
 /// `OBJECT REFCOUNT key`
 pub(super) fn object_refcount(call: &mut KeyCall<'_, '_>) -> Result {
-    if call.shard.has(call.key)? {
-        call.reply.integer(1);
-    } else {
-        call.reply.null();
-    }
+    call.reply.integer_or_null(call.shard.has(call.key)?.then_some(1));
     Ok(())
 }
 
 /// `OBJECT IDLETIME key`: seconds since the last access.
 pub(super) fn object_idle_time(call: &mut KeyCall<'_, '_>) -> Result {
     call.shard.has(call.key)?;
-    match call.shard.idle_time(call.key) {
-        None => call.reply.null(),
-        Some(idle) => call.reply.integer(millis(idle) / 1_000),
-    }
+    call.reply.integer_or_null(call.shard.idle_time(call.key).map(|it| it.as_secs().cast_signed()));
     Ok(())
 }
 
@@ -209,18 +201,10 @@ pub(super) fn object_frequency(call: &mut KeyCall<'_, '_>) -> Result {
 pub(super) fn memory_usage(call: &mut KeyCall<'_, '_>) -> Result {
     match call.arguments[3..] {
         [] => {}
-        [arg, count] if is_word(arg, "SAMPLES") => {
-            if integer(count)? < 0 {
-                return Err(Failure::Syntax);
-            }
-        }
+        [arg, count] if is_word(arg, "SAMPLES") && integer(count)? >= 0 => {}
         _ => return Err(Failure::Syntax),
     }
-    let key: Key<'_> = call.key;
-    call.shard.has(key)?;
-    match call.shard.record_bytes(key) {
-        None => call.reply.null(),
-        Some(bytes) => call.reply.integer(i64::try_from(bytes).unwrap_or(i64::MAX)),
-    }
+    call.shard.has(call.key)?;
+    call.reply.integer_or_null(call.shard.record_bytes(call.key).map(u64::cast_signed));
     Ok(())
 }

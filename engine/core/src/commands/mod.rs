@@ -82,8 +82,8 @@ pub(crate) type RunKey = fn(&mut KeyCall<'_, '_>) -> Result<(), Failure>;
 pub(crate) type RunMultiKey =
     fn(&mut TransactionScope<'_>, &[&[u8]], &mut Reply<'_>) -> Result<(), Failure>;
 
-#[derive(Clone, Copy)]
 /// Where and how a command runs.
+#[derive(Clone, Copy)]
 pub enum Run {
     /// On the core that owns the key.
     Key(RunKey),
@@ -98,9 +98,10 @@ pub enum Run {
     MultiKey(RunMultiKey),
     /// Runs the requests that the client has queued.
     Exec,
-    /// Subscribes or unsubscribes.
-    #[expect(missing_docs, reason = "documented on the variant")]
-    Subscribe { begins: bool, kind: TopicKind },
+    /// Adds subscriptions to the connection.
+    Subscribe(TopicKind),
+    /// Removes subscriptions from the connection.
+    Unsubscribe(TopicKind),
     /// Publishes a message, either immediately or after its transaction commits.
     Publish(TopicKind),
     /// Runs a script identified by its digest.
@@ -227,14 +228,14 @@ impl Command {
     /// Returns true if the command publishes or subscribes, and so needs channel permissions.
     #[inline]
     pub const fn has_channels(&self) -> bool {
-        matches!(self.run, Run::Publish(_) | Run::Subscribe { begins: true, .. })
+        matches!(self.run, Run::Publish(_) | Run::Subscribe(_))
     }
 
     /// Returns the kind and names of the channels or patterns in a publish or subscribe request.
     pub fn channels_of<'a, 'w>(&self, args: &'a [&'w [u8]]) -> (TopicKind, &'a [&'w [u8]]) {
         match self.run {
             Run::Publish(kind) => (kind, args.get(1..2).unwrap_or_default()),
-            Run::Subscribe { begins: true, kind } => (kind, args.get(1..).unwrap_or_default()),
+            Run::Subscribe(kind) => (kind, args.get(1..).unwrap_or_default()),
             _ => (TopicKind::Channel, &[]),
         }
     }
@@ -249,9 +250,8 @@ impl Command {
         if self.has(Flag::ReadOnly) { Access::Read } else { Access::Write }
     }
 
-    /// Returns true if another node may forward a single-key part of this command with
-    /// `argument_count` arguments. The part must have exactly one key, which must be among the
-    /// arguments.
+    /// Returns true if another node may forward a single-key part of this command with `arg_count`
+    /// arguments. The part must have exactly one key, which must be among the arguments.
     pub fn can_be_forwarded(&self, argument_count: usize) -> bool {
         match self.run {
             Run::Key(_) => self.takes(argument_count) && self.keys.first < argument_count,
@@ -273,7 +273,7 @@ impl Command {
         if matches!(self.run, Run::Each(_)) { 0 } else { self.keys.first }
     }
 
-    /// Returns true if the command accepts `argument_count` arguments, including its name.
+    /// Returns true if the command accepts `arg_count` arguments, including its name.
     #[inline]
     pub fn takes(&self, argument_count: usize) -> bool {
         let arity = self.arity.unsigned_abs() as usize;
@@ -299,8 +299,7 @@ impl Command {
         if self.keys.last != Keys::COUNTED {
             return self.key_indexes(args.len()).map(|at| args[at]).collect();
         }
-        let count = args.get(self.keys.first - 1).and_then(|word| integer(word).ok());
-        let count = count.and_then(|count| usize::try_from(count).ok()).unwrap_or(0);
+        let count = args.get(self.keys.first - 1).and_then(|arg| parse_number(arg)).unwrap_or(0);
         let keys = args.iter().skip(self.keys.first).step_by(self.keys.step);
         keys.take(count).copied().collect()
     }
@@ -320,8 +319,8 @@ impl Command {
         positions
     }
 
-    /// Returns the positions of the keys among `argument_count` arguments. Yields nothing if an
-    /// argument gives the key count.
+    /// Returns the positions of the keys among `arg_count` arguments. Yields nothing if an argument
+    /// gives the key count.
     pub fn key_indexes(&self, argument_count: usize) -> impl Iterator<Item = usize> + use<> {
         let Keys { first, last, step } = self.keys;
         let first = if last == Keys::COUNTED { 0 } else { first };
@@ -356,9 +355,7 @@ impl Command {
                 run(&mut KeyCall { shard, key, arguments, reply }).map(|()| ReplyPart::Reply)
             }
             Run::Each(each) => each::run(each, shard, token, arguments, out, protocol),
-            _ => {
-                unreachable!("only `Run::Key` and `Run::Each` commands have single-key parts")
-            }
+            _ => unreachable!("the command has no single-key parts"),
         };
         result.unwrap_or_else(|failure| {
             out.truncate(start_len);
@@ -376,6 +373,11 @@ pub fn integer(argument: &[u8]) -> Result<i64, Failure> {
     crate::shard::parse_integer(argument).ok_or(Failure::NotAnInteger)
 }
 
+/// Like [`integer`], but returns `None` if the argument is invalid or out of range for `T`.
+pub(crate) fn parse_number<T: TryFrom<i64>>(arg: &[u8]) -> Option<T> {
+    integer(arg).ok()?.try_into().ok()
+}
+
 /// Checks the length of a channel name or pattern.
 pub fn check_channel(name: &[u8]) -> Result<(), Failure> {
     if name.len() > KEY_BYTES_MAX {
@@ -386,7 +388,7 @@ pub fn check_channel(name: &[u8]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns true if `argument` equals `word`, ignoring ASCII case.
+/// Returns true if `arg` equals `keyword`, ignoring ASCII case.
 #[inline]
 pub fn is_word(argument: &[u8], word: &str) -> bool {
     argument.eq_ignore_ascii_case(word.as_bytes())

@@ -1,11 +1,10 @@
 //! Commands that change several keys atomically: RENAME, RENAMENX, COPY and MSETNX.
 
-use super::failure::Failure;
+use super::failure::{Failure, Result};
 use super::scope::TransactionScope;
 use super::{integer, is_word};
 use crate::resp::Reply;
-
-type Result<T = ()> = std::result::Result<T, Failure>;
+use crate::shard::Versioned;
 
 /// The result of a move or copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -109,8 +108,7 @@ fn move_key(
 ) -> Result<Moved> {
     let (from, to) = (scope.key(source), scope.key(target));
     let Some(record) = scope.of(from.token).read_any(from)? else { return Ok(Moved::NoSource) };
-    let (value, value_type, expires_at) =
-        (record.value.to_vec(), record.value_type, record.expires_at);
+    let Versioned { value, value_type, expires_at, .. } = Versioned::from(record);
     if !options.replaces_target && scope.of(to.token).has(to)? {
         return Ok(Moved::TargetExists);
     }
@@ -132,7 +130,8 @@ pub(super) fn set_all_if_absent(
     if args.len().is_multiple_of(2) {
         return Err(Failure::Arity("msetnx".to_owned()));
     }
-    let (pair_count, mut are_absent) = (args.len() / 2, true);
+    let pair_count = args.len() / 2;
+    let mut are_absent = true;
     let mut memo = scope.take_memo();
     // The first pass checks all keys, and the second writes them.
     scope.run_parts(&mut memo, 2 * pair_count, |scope, _, at| {

@@ -23,7 +23,6 @@ use crate::shards::Shards;
 /// Reply size in bytes beyond which a transaction, or a request from a script, reads no more
 /// values. A short request can name a large value many times.
 const REPLY_BYTES_MAX: usize = 256 << 20;
-
 const SCRIPT_REPLY_BYTES_MAX: usize = 32 << 20;
 
 /// Approximate time per key of a multi-key request.
@@ -74,13 +73,10 @@ pub(crate) struct Memo {
 }
 
 impl<'s> TransactionScope<'s> {
-    /// Creates a scope for keys that all belong to one core.
     pub(crate) fn core(shards: &'s mut Shards) -> Self {
         Self::at(Place::Core(shards))
     }
 
-    /// Creates a scope on a shard that holds all keys in its overlay, regardless of which shard
-    /// owns them.
     pub(crate) fn shard(shard: &'s mut Shard) -> Self {
         Self::at(Place::Shard(shard))
     }
@@ -106,16 +102,28 @@ impl<'s> TransactionScope<'s> {
         self
     }
 
+    fn shards(&self) -> &[Shard] {
+        match &self.place {
+            Place::Core(shards) => shards.as_slice(),
+            Place::Shard(shard) => std::slice::from_ref(&**shard),
+        }
+    }
+
+    fn shards_mut(&mut self) -> &mut [Shard] {
+        match &mut self.place {
+            Place::Core(shards) => shards.all_mut().as_mut_slice(),
+            Place::Shard(shard) => std::slice::from_mut(&mut **shard),
+        }
+    }
+
     /// Returns an error if the replies so far exceed the size limit.
     fn size_error(&self, reply_bytes: usize) -> Option<Failure> {
         let (max, subject) = match self.script {
             Some(_) => (SCRIPT_REPLY_BYTES_MAX, "a script's request"),
             None => (REPLY_BYTES_MAX, "a transaction"),
         };
-        let text = || {
-            Failure::text(format!("ERR the reply to {subject} exceeds the limit of {max} bytes"))
-        };
-        (reply_bytes > max).then(text)
+        let message = || format!("ERR the reply to {subject} exceeds the limit of {max} bytes");
+        (reply_bytes > max).then(message).map(Failure::Text)
     }
 
     /// Returns true if the user may send this request.
@@ -127,18 +135,12 @@ impl<'s> TransactionScope<'s> {
     /// Returns the size in bytes of the values that the transaction buffers until it commits.
     #[cfg(feature = "scripts")]
     pub(crate) fn write_set_bytes(&self) -> usize {
-        match &self.place {
-            Place::Core(shards) => shards.iter().map(Shard::write_set_bytes).sum(),
-            Place::Shard(shard) => shard.write_set_bytes(),
-        }
+        self.shards().iter().map(Shard::write_set_bytes).sum()
     }
 
     #[cfg(feature = "scripts")]
     pub(crate) fn value_bytes_max(&self) -> usize {
-        match &self.place {
-            Place::Core(shards) => shards.iter().next().map_or(0, Shard::value_bytes_max),
-            Place::Shard(shard) => shard.value_bytes_max(),
-        }
+        self.shards().first().map_or(0, Shard::value_bytes_max)
     }
 
     /// Returns an error if the running script may not send this request.
@@ -156,20 +158,15 @@ impl<'s> TransactionScope<'s> {
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
-        let saved: SmallVec<[Savepoint; 2]> = match &mut self.place {
-            Place::Core(shards) => shards.iter_mut().map(Shard::savepoint).collect(),
-            Place::Shard(shard) => smallvec::smallvec![shard.savepoint()],
-        };
+        let savepoints: SmallVec<[Savepoint; 2]> =
+            self.shards_mut().iter_mut().map(Shard::savepoint).collect();
         let published_len = self.published.len();
         let result = work(self);
         if result.is_err() {
             self.published.truncate(published_len);
         }
-        let end =
-            |(shard, saved): (&mut Shard, Savepoint)| shard.end_savepoint(saved, result.is_ok());
-        match &mut self.place {
-            Place::Core(shards) => shards.iter_mut().zip(saved).for_each(end),
-            Place::Shard(shard) => saved.into_iter().for_each(|saved| end((&mut **shard, saved))),
+        for (shard, savepoint) in self.shards_mut().iter_mut().zip(savepoints) {
+            shard.end_savepoint(savepoint, result.is_ok());
         }
         result
     }
@@ -202,10 +199,7 @@ impl<'s> TransactionScope<'s> {
     /// Fails if a write has exceeded the transaction's memory limit, in which case it cannot
     /// commit.
     pub(crate) fn check_writes(&self) -> Result<(), Error> {
-        match &self.place {
-            Place::Core(shards) => shards.iter().try_for_each(Shard::check_write_set),
-            Place::Shard(shard) => shard.check_write_set(),
-        }
+        self.shards().iter().try_for_each(Shard::check_write_set)
     }
 
     /// Returns true if the work budget is exhausted and the transaction can resume in a later event
@@ -235,12 +229,7 @@ impl<'s> TransactionScope<'s> {
     }
 
     /// Runs the parts of a request from its saved position up to `count`. Stops early if `part`
-    /// returns false.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of `part`. After [`Error::Busy`], the request is retried and resumes at
-    /// the same position.
+    /// returns false. After [`Error::Busy`], the retried request resumes at the same position.
     pub(crate) fn run_parts(
         &mut self,
         memo: &mut Memo,
@@ -249,11 +238,8 @@ impl<'s> TransactionScope<'s> {
     ) -> Result<(), Failure> {
         let first = memo.done_count;
         while memo.done_count < count {
-            if self
-                .script_time_limit
-                .as_ref()
-                .is_some_and(|it| it.is_reached(&**self.effort().clock()))
-            {
+            let time_limit = self.script_time_limit.as_ref();
+            if time_limit.is_some_and(|it| it.is_reached(&**self.effort().clock())) {
                 return Err(Failure::text("ERR the script exceeded its time limit"));
             }
             let must_pause = memo.done_count > first && self.must_pause();
@@ -292,10 +278,7 @@ impl<'s> TransactionScope<'s> {
 }
 
 /// Runs one request of a transaction and appends its reply, which may be an error, to `out`.
-///
-/// # Errors
-///
-/// [`Error::Busy`] if the transaction must be retried.
+/// Fails only with [`Error::Busy`], if the transaction must be retried.
 pub(crate) fn run_request(
     command: &'static Command,
     args: &[&[u8]],
@@ -371,7 +354,8 @@ fn run_each(
         return Ok(());
     }
     let step = command.keys.step;
-    let (key_count, mut memo) = ((args.len() - 1) / step, scope.take_memo());
+    let key_count = (args.len() - 1) / step;
+    let mut memo = scope.take_memo();
     if memo.done_count == 0 {
         memo.reply_at = out.len();
         if matches!(each, Each::Values) {

@@ -1,24 +1,18 @@
 //! String commands, such as GET and SET.
 
-use std::time::Duration;
-
 use gridkv_cluster::WallTime;
 use rust_decimal::Decimal;
 
 use super::conditional::OnlyIf;
-use super::failure::Failure;
+use super::failure::{Failure, Result};
 use super::key_use::{InOrder, SETS, UPDATES};
 use super::{KeyCall, integer, is_word};
 use crate::error::Error;
-
-type Result<T = ()> = std::result::Result<T, Failure>;
+use crate::shard::Expiry;
 
 /// `GET key`
 pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
-    match call.shard.read(call.key)? {
-        Some(record) => call.reply.bulk(record.value),
-        None => call.reply.null(),
-    }
+    call.reply.bulk_or_null(call.shard.read(call.key)?.map(|record| record.value));
     Ok(())
 }
 
@@ -27,24 +21,7 @@ pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
 struct SetArguments<'a> {
     only_if: Option<OnlyIf<'a>>,
     returns_old: bool,
-    expiry: SetExpiry,
-}
-
-impl SetArguments<'_> {
-    /// Returns true if the options need the key's record and not just its existence.
-    fn needs_record(&self) -> bool {
-        self.returns_old
-            || self.expiry == SetExpiry::Keep
-            || self.only_if.is_some_and(|only_if| !only_if.checks_existence_only())
-    }
-}
-
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum SetExpiry {
-    #[default]
-    Never,
-    Keep,
-    At(WallTime),
+    expiry: Expiry,
 }
 
 /// The unit of a time argument, and whether it is relative to now or to the Unix epoch.
@@ -79,9 +56,8 @@ impl Unit {
             Self::Seconds | Self::Millis => now.checked_add(millis)?,
             Self::SecondsAt | Self::MillisAt => millis,
         };
-        let at = u64::try_from(at.max(0)).ok()?;
-        // Clamp to the maximum, because clients use very large times to mean "never".
-        Some(WallTime::from_millis(at.min(WallTime::MAX.as_millis())))
+        // This saturates at `WallTime::MAX`, because clients use very large times to mean "never".
+        Some(WallTime::from_millis(at.max(0).cast_unsigned()))
     }
 }
 
@@ -101,25 +77,19 @@ fn parse_set<'a>(arguments: &[&'a [u8]], now: WallTime) -> Result<SetArguments<'
     let mut parsed = SetArguments::default();
     let mut rest = arguments.iter().copied();
     while let Some(arg) = rest.next() {
-        let only_if = OnlyIf::parse(arg, &mut rest)?;
-        if only_if.is_some() {
-            if parsed.only_if.is_some() {
+        if let Some(only_if) = OnlyIf::parse(arg, &mut rest)? {
+            if parsed.only_if.replace(only_if).is_some() {
                 return Err(Failure::Syntax);
             }
-            parsed.only_if = only_if;
         } else if is_word(arg, "GET") {
             parsed.returns_old = true;
+        } else if parsed.expiry != Expiry::Never {
+            return Err(Failure::Syntax);
+        } else if is_word(arg, "KEEPTTL") {
+            parsed.expiry = Expiry::Keep;
         } else {
-            if parsed.expiry != SetExpiry::Never {
-                return Err(Failure::Syntax);
-            }
-            parsed.expiry = if is_word(arg, "KEEPTTL") {
-                SetExpiry::Keep
-            } else {
-                let unit = Unit::of_option(arg).ok_or(Failure::Syntax)?;
-                let amount = rest.next().ok_or(Failure::Syntax)?;
-                SetExpiry::At(positive_time(unit, amount, now, "set")?)
-            };
+            let (unit, amount) = Unit::of_option(arg).zip(rest.next()).ok_or(Failure::Syntax)?;
+            parsed.expiry = Expiry::At(positive_time(unit, amount, now, "set")?);
         }
     }
     Ok(parsed)
@@ -143,24 +113,17 @@ pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
         call.reply.ok();
         return Ok(());
     }
-    let options = parse_set(&call.arguments[3..], call.shard.now())?;
-    let mut expires_at = match options.expiry {
-        SetExpiry::Never | SetExpiry::Keep => None,
-        SetExpiry::At(instant) => Some(instant),
-    };
-    let holds = if options.needs_record() {
-        let reads_value =
-            options.returns_old || options.only_if.is_some_and(|it| !it.checks_existence_only());
+    let now = call.shard.now();
+    let options = parse_set(&call.arguments[3..], now)?;
+    let reads_value =
+        options.returns_old || options.only_if.is_some_and(|it| !it.checks_existence_only());
+    let mut previous_expiry = None;
+    let holds = if reads_value || options.expiry == Expiry::Keep {
         let current =
             if reads_value { call.shard.read(call.key)? } else { call.shard.read_any(call.key)? };
-        if options.expiry == SetExpiry::Keep {
-            expires_at = current.and_then(|record| record.expires_at);
-        }
+        previous_expiry = current.and_then(|record| record.expires_at);
         if options.returns_old {
-            match current {
-                Some(record) => call.reply.bulk(record.value),
-                None => call.reply.null(),
-            }
+            call.reply.bulk_or_null(current.map(|record| record.value));
         }
         options.only_if.is_none_or(|only_if| only_if.holds(current.map(|record| record.value)))
     } else {
@@ -170,7 +133,11 @@ pub(super) fn set(call: &mut KeyCall<'_, '_>) -> Result {
         }
     };
     if holds {
-        call.shard.write_or_remove(call.key, value, expires_at)?;
+        call.shard.write_or_remove(
+            call.key,
+            value,
+            options.expiry.resolve(now, previous_expiry),
+        )?;
     }
     match (options.returns_old, holds) {
         (true, _) => {}
@@ -225,16 +192,15 @@ pub(super) fn get_delete(call: &mut KeyCall<'_, '_>) -> Result {
 pub(super) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
     let expires_at = match call.arguments[2..] {
-        [] => None,
-        [arg] if is_word(arg, "PERSIST") => Some(None),
+        [] => return get(call),
+        [arg] if is_word(arg, "PERSIST") => None,
         [arg, amount] => {
             let unit = Unit::of_option(arg).ok_or(Failure::Syntax)?;
-            Some(Some(positive_time(unit, amount, now, "getex")?))
+            Some(positive_time(unit, amount, now, "getex")?)
         }
         _ => return Err(Failure::Syntax),
     };
     get(call)?;
-    let Some(expires_at) = expires_at else { return Ok(()) };
     // PERSIST on a key without an expiry must not write, which would abort transactions that watch
     // the key.
     if expires_at.is_some()
@@ -359,8 +325,7 @@ pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
 /// Returns the sum of two numbers as text. The sum is exact if it fits into 28 decimal digits, and
 /// is otherwise computed with doubles.
 pub(super) fn add_floats(a: &[u8], b: &[u8]) -> Result<String> {
-    let (float_a, float_b) = (parse_float(a), parse_float(b));
-    let (Some(float_a), Some(float_b)) = (float_a, float_b) else { return Err(Failure::NotAFloat) };
+    let (float_a, float_b) = parse_float(a).zip(parse_float(b)).ok_or(Failure::NotAFloat)?;
     if let (Some(a), Some(b)) = (parse_decimal(a), parse_decimal(b))
         && let Some(sum) = a.checked_add(b)
     {
@@ -391,14 +356,9 @@ pub(super) fn check_len(len: usize, bytes_max: usize) -> Result {
     Err(Failure::Store(Error::ValueTooLarge { bytes: len, max_bytes: bytes_max }))
 }
 
-/// Converts a length to a reply integer.
+/// Converts a length to a reply integer, saturating at `i64::MAX`.
 pub fn len_integer(len: usize) -> i64 {
     i64::try_from(len).unwrap_or(i64::MAX)
-}
-
-/// Converts a duration to the milliseconds that Redis reports.
-pub(super) fn millis(duration: Duration) -> i64 {
-    i64::try_from(duration.as_millis()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ use crate::wait::Wait;
 /// Delay before retrying to clear a store whose disk was full.
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The progress of the flush on this core.
 #[derive(Debug, Default)]
 pub(super) struct Clearing {
     /// All records up to this version must be removed. Those up to `completed` already have been.
@@ -40,6 +39,7 @@ impl Clearing {
 }
 
 impl Replication {
+    /// Removes all records up to `version`. A flush that is waiting for the log adopts the target.
     pub(super) fn clear_through(&mut self, now: Now, shards: &mut Shards, version: Version) {
         self.clearing.target = self.clearing.target.max(version);
         if self.clearing.wait.is_none() {

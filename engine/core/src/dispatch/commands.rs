@@ -107,17 +107,13 @@ impl PendingRequest {
 impl QueuedRequest {
     /// Wraps a single-key request from a client of any core of this node.
     pub(crate) fn request(request: Request, level: Level) -> Self {
-        Self { request: ReplicatedRequest::of(Box::new(request)), level, is_local_only: false }
+        Self { request: ReplicatedRequest::of(request), level, is_local_only: false }
     }
 
     /// Wraps a request that another node has forwarded. `is_local_only` is true if that node is the
     /// preferred proposer and has relayed the request.
     pub(super) fn forwarded(request: Request, is_local_only: bool) -> Self {
-        Self {
-            request: ReplicatedRequest::of(Box::new(request)),
-            level: Level::Linearizable,
-            is_local_only,
-        }
+        Self { request: ReplicatedRequest::of(request), level: Level::Linearizable, is_local_only }
     }
 
     /// Wraps a request that could not be forwarded, or that the other node did not run.
@@ -132,8 +128,8 @@ impl QueuedRequest {
 }
 
 impl ReplicatedRequest {
-    fn of(request: Box<Request>) -> Self {
-        Self::Request { request, part: ReplyPart::Wait, out: Vec::new() }
+    fn of(request: Request) -> Self {
+        Self::Request { request: Box::new(request), part: ReplyPart::Wait, out: Vec::new() }
     }
 
     pub(super) fn token(&self) -> Token {
@@ -151,6 +147,7 @@ impl ReplicatedRequest {
             Self::Request { request, .. } => return ClientId(request.client),
             Self::Job(job) => job.level(),
         };
+        // These IDs count down from the maximum, so that they cannot collide with a connection's.
         ClientId(match level {
             Level::One => u64::MAX,
             Level::Quorum => u64::MAX - 1,
@@ -160,7 +157,7 @@ impl ReplicatedRequest {
         })
     }
 
-    /// Returns the sequence in which the request is ordered. Separate API calls are not ordered,
+    /// Returns the key under which the request is ordered. Separate API calls are not ordered,
     /// and a forwarded request is ordered by the node that forwarded it.
     fn sequence(&self) -> Option<Sequence> {
         let is_ordered = match self {
@@ -204,7 +201,6 @@ impl ReplicatedRequest {
         }
     }
 
-    /// Executes the request on its shard as a dry run.
     fn run(&mut self, shards: &mut Shards, dry_run: DryRun) -> Effect {
         let token = self.token();
         shards.of(token).start_dry_run(dry_run);
@@ -229,7 +225,7 @@ impl Replication {
 
     /// Starts a request, unless it is invalid, has expired, or must wait for a read of its client.
     pub(super) fn begin(&mut self, now: Now, shards: &mut Shards, queued: QueuedRequest) {
-        let QueuedRequest { request, level, is_local_only } = queued;
+        let request = &queued.request;
         if let Some(ReplyTo::Peer { link, id, deadline }) = request.reply_to()
             && now.wall > deadline
         {
@@ -241,14 +237,13 @@ impl Replication {
             // No store can hold such a key, and the longest key that a client may send would not
             // fit into a message.
             let error = Error::KeyTooLarge { bytes, max_bytes: KEY_BYTES_MAX };
-            return self.finish(request, Err(error), Version::ZERO);
+            return self.finish(queued.request, Err(error), Version::ZERO);
         }
         let is_write = request.access() != Access::Read;
-        if let Some(held) = request.sequence().and_then(|it| self.barriers.queue_for(it, is_write))
-        {
-            return held.push_back(QueuedRequest { request, level, is_local_only });
+        match request.sequence().and_then(|it| self.barriers.queue_for(it, is_write)) {
+            Some(held) => held.push_back(queued),
+            None => self.route(now, shards, queued),
         }
-        self.route(now, shards, QueuedRequest { request, level, is_local_only });
     }
 
     /// Runs a request as a dry run, then completes it, queues it behind earlier requests for its
@@ -275,11 +270,8 @@ impl Replication {
             }
         };
         let is_from_peer = request.is_from_peer();
-        let proposer = if step == OperationStep::Change && !is_local_only {
-            self.proposer(now, token)
-        } else {
-            None
-        };
+        let may_forward = step == OperationStep::Change && !is_local_only;
+        let proposer = if may_forward { self.proposer(now, token) } else { None };
         // A peer forwarded the request because it considers this node the preferred proposer. This
         // node must therefore propose it or relay it, but never forward it again.
         let proposer = proposer.filter(|(_, route)| !is_from_peer || *route == Route::Relay);
@@ -303,12 +295,11 @@ impl Replication {
         if let Some((to, route, entry)) = forwarded {
             return self.forward_request(now, to, route, request, entry);
         }
-        let work = match effect {
-            Effect::Wrote(draft) => OperationKind::Write(draft),
-            _ if step == OperationStep::Change => OperationKind::Change,
-            _ => OperationKind::Read,
+        let (work, level) = match effect {
+            Effect::Wrote(draft) => (OperationKind::Write(draft), level),
+            _ if step == OperationStep::Change => (OperationKind::Change, Level::Linearizable),
+            _ => (OperationKind::Read, level),
         };
-        let level = if step == OperationStep::Change { Level::Linearizable } else { level };
         self.start_op(now, shards, PendingRequest { request, step, level }, work);
     }
 
@@ -371,11 +362,7 @@ impl Replication {
             // The deadline of the request has passed in the meantime.
             None => Computed::Keep,
             Some(pending) => {
-                assert_eq!(
-                    pending.step,
-                    OperationStep::Change,
-                    "only read-modify-writes are computed"
-                );
+                assert_eq!(pending.step, OperationStep::Change);
                 match pending.request.run(shards, DryRun::known(record, version)) {
                     Effect::Wrote(draft) => Computed::Put(draft),
                     Effect::Nothing => Computed::Keep,
@@ -396,15 +383,13 @@ impl Replication {
         };
         self.traces.end(now.at, SpanPart::Operation(op), end);
         let pending = self.pending.remove(&op).expect("an operation completes only once");
-        let (result, version) = match outcome {
-            Outcome::Acknowledged { version, .. } => (Ok(()), version),
-            Outcome::NotApplied(Why::Refused(Reason::DiskFull)) => {
-                (Err(Error::DiskFull), Version::ZERO)
-            }
-            Outcome::NotApplied(why) => (Err(Error::NotApplied { why }), Version::ZERO),
-            Outcome::Unknown(why) => (Err(Error::Unknown { why }), Version::ZERO),
+        let error = match outcome {
+            Outcome::Acknowledged { version, .. } => return self.end(pending, Ok(()), version),
+            Outcome::NotApplied(Why::Refused(Reason::DiskFull)) => Error::DiskFull,
+            Outcome::NotApplied(why) => Error::NotApplied { why },
+            Outcome::Unknown(why) => Error::Unknown { why },
         };
-        self.end(pending, result, version);
+        self.end(pending, Err(error), Version::ZERO);
     }
 
     /// Completes a request that this core coordinated: replies to the client and requeues the
@@ -437,14 +422,7 @@ impl Replication {
         }
     }
 
-    /// Sends a reply to the sender of the request.
-    pub(super) fn reply(
-        &mut self,
-        reply_to: ReplyTo,
-        part: ReplyPart,
-        bytes: Vec<u8>,
-        version: Version,
-    ) {
+    fn reply(&mut self, reply_to: ReplyTo, part: ReplyPart, bytes: Vec<u8>, version: Version) {
         let end = match part {
             ReplyPart::Reply => End::Reply,
             ReplyPart::Count(counts) => End::Count(counts),

@@ -12,11 +12,12 @@
 //! - `commands`: turns client requests into coordinator operations
 //! - `node_forwarding`: forwards read-modify-writes to the preferred proposer
 //! - `read_barriers`: keeps a client's write behind its earlier read of the same key
-//! - `clearing`: applies a cluster-wide flush to the local shards
+//! - `flush`: applies a cluster-wide flush to the local shards
 //! - `replica_repair`: finds and repairs replicas that differ from those of peers
 //! - `slot_cleanup`: removes slots that have migrated to other nodes
 //! - `tombstone_gc`: tombstone garbage collection
 //! - `replicas`: passes requests to the local replicas, and their replies back
+//! - `watermarks`: detects a data directory that was rolled back
 //! - [`readiness`]: checks whether requests at `quorum` would be served
 //! - [`traces`]: timing of sampled operations
 //!
@@ -52,8 +53,7 @@ use gridkv_cluster::anti_entropy::{self, AntiEntropy};
 use gridkv_cluster::quorum::{
     Archive, Config, Coordinator, CoordinatorOutput, Grants, OpId, Quorums, ReplicaState, View,
 };
-use gridkv_cluster::state::ClusterState;
-use gridkv_cluster::state::Survey;
+use gridkv_cluster::state::{ClusterState, Survey};
 use gridkv_cluster::wire::message::{
     self, DecodeError, Message, PeerRequest, PeerRequestKind, Reply,
 };
@@ -131,22 +131,22 @@ pub struct Replication {
     anti_entropy: AntiEntropy,
     /// Peers whose links are down, so that messages to them would be lost.
     failing: BTreeSet<NodeId>,
+    /// Peers without an established link, including the failing ones.
     unopened: BTreeSet<NodeId>,
     clearing: Clearing,
     slot_cleanup: SlotCleanup,
     tombstone_gc: TombstoneGc,
     watermarks: Watermarks,
-    /// The time of the latest event. After a pause, forwarded requests are rejected until
-    /// `rejects_until`.
     last_at: Instant,
+    /// After a process pause, forwarded requests are rejected until this time.
     rejects_until: Instant,
     /// When the first cluster state arrived.
     started_at: Option<Instant>,
     is_draining: bool,
     /// True if other threads may read this core's replicas directly.
     is_sharing: bool,
-    /// Until this time, some nodes may not know that this node has started. Measured from the first
-    /// message of a peer.
+    /// The time by which all nodes should know that this node has started. Set by the first message
+    /// from a peer.
     is_new_until: Option<Instant>,
     /// Requests that have not started yet.
     queued: VecDeque<QueuedRequest>,
@@ -162,6 +162,7 @@ pub struct Replication {
     traces: Traces,
     /// Hit and miss counters. They are kept here, because the stores see only replica reads.
     pub lookups: Lookups,
+    /// Memory charged for requests that are waiting.
     waiting: Account,
     outputs: VecDeque<ReplicationOutput>,
     completed: VecDeque<CompletedRequest>,
@@ -227,6 +228,11 @@ impl Replication {
         self.state.as_ref()
     }
 
+    /// Returns this node's ID if it is a member.
+    fn local_node(&self) -> Option<NodeId> {
+        self.state.as_ref()?.own
+    }
+
     /// Returns the core's coordinator, for reading its counters.
     pub fn coordinator(&self) -> &Coordinator {
         &self.coordinator
@@ -250,19 +256,17 @@ impl Replication {
     /// Returns when to call [`Replication::run_iteration`] if no event arrives first.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let has_work = !self.queued.is_empty() || self.is_collecting();
-        let now = has_work.then_some(Instant::ZERO);
-        let replica_repair = self.anti_entropy.poll_timeout();
-        let node_forwarding =
-            [self.forwarder.due_at(), self.forwarder.avoided_until()].into_iter().flatten();
-        let others = [
-            node_forwarding.min(),
+        let deadlines = [
+            has_work.then_some(Instant::ZERO),
+            self.coordinator.poll_timeout(),
+            self.anti_entropy.poll_timeout(),
+            self.forwarder.due_at(),
+            self.forwarder.avoided_until(),
             self.watermarks.due_at(),
             self.clearing.due_at(),
             self.slot_cleanup.due_at(),
         ];
-        let times =
-            [now, self.coordinator.poll_timeout(), replica_repair].into_iter().chain(others);
-        times.flatten().min()
+        deadlines.into_iter().flatten().min()
     }
 
     /// Returns the next output, oldest first.
@@ -279,7 +283,7 @@ impl Replication {
         self.coordinator.clock_mut().tick_at(now.timestamp())
     }
 
-    /// Ensures that all later writes are newer than `cut`.
+    /// Ensures that all later writes are newer than `timestamp`.
     pub fn pass(&mut self, cut: Timestamp) {
         self.coordinator.clock_mut().pass(cut);
     }
@@ -343,8 +347,8 @@ impl Replication {
         }
         self.last_at = now.at;
         let is_due = |at: Option<Instant>| at.is_some_and(|at| at <= now.at);
-        let (is_timed_out, is_forward_overdue) =
-            (is_due(self.coordinator.poll_timeout()), is_due(self.forwarder.due_at()));
+        let is_timed_out = is_due(self.coordinator.poll_timeout());
+        let is_forward_overdue = is_due(self.forwarder.due_at());
         if is_timed_out {
             self.coordinator.handle_timeout(now);
         }
@@ -365,7 +369,8 @@ impl Replication {
         is_timed_out || is_forward_overdue
     }
 
-    /// Sets the cluster state.
+    /// Installs a new cluster state and starts the flush, slot cleanup and garbage collection that
+    /// it requires.
     pub fn on_state(&mut self, now: Now, shards: &mut Shards, state: ClusterState) {
         self.assert_drained();
         let (cleared, is_collecting) = (state.topology.cleared(), state.is_collecting);
@@ -384,9 +389,8 @@ impl Replication {
         self.run(now, shards);
     }
 
-    /// Sets the state of the peer links. Messages to `failing` would be lost, and those to all
-    /// other nodes would arrive. Nothing has been sent yet to the nodes in `unopened`, so their
-    /// reachability is unknown.
+    /// Sets the state of the peer links. `unconnected` are the peers without an established link,
+    /// and `failing` must be the subset of them to which messages are known to be lost.
     pub fn on_links(
         &mut self,
         now: Now,
@@ -464,10 +468,7 @@ impl Replication {
                 match message {
                     Message::PeerRequest(ask, mutation) => {
                         let token = tokens.next().expect("each request has a token");
-                        if matches!(
-                            ask.kind,
-                            PeerRequestKind::Mark | PeerRequestKind::ReadWatermark
-                        ) {
+                        if let PeerRequestKind::Mark | PeerRequestKind::ReadWatermark = ask.kind {
                             self.on_watermark(from, link, ask, &mutation);
                             continue;
                         }
@@ -475,14 +476,8 @@ impl Replication {
                             continue;
                         }
                         self.traces.serve(now.at, link, ask, mutation.key);
-                        self.submit_to_replica(
-                            now,
-                            shards,
-                            Source::Link(link),
-                            ask,
-                            token,
-                            &mutation,
-                        );
+                        let source = Source::Link(link);
+                        self.submit_to_replica(now, shards, source, ask, token, &mutation);
                     }
                     Message::Reply(reply, record) => {
                         self.on_peer_reply(now, shards, from, reply, record.as_ref());
@@ -566,8 +561,7 @@ impl Replication {
         view.has_restarted = state.has_restarted;
         view.suspected.clone_from(&state.suspected);
         view.suspected.extend(self.forwarder.avoided());
-        // The frozen and doubtful states do not count here. They are brief, and requests wait them
-        // out.
+        // `Frozen` and `Verifying` do not count here. They are brief, and requests wait them out.
         view.serves =
             !matches!(self.replica_state(), ReplicaState::Empty | ReplicaState::Recovering);
         // Nodes that are stopping still reply to earlier requests.
@@ -615,7 +609,7 @@ impl Replication {
                 let Some((kind, brief)) = brief else {
                     return self.send(&to, ask, token, &mutation);
                 };
-                let own = self.state.as_ref().and_then(|state| state.own);
+                let own = self.local_node();
                 for node in to {
                     let (kind, archive) =
                         if Some(node) == own { (ask.kind, &mutation) } else { (kind, &brief) };
@@ -628,10 +622,7 @@ impl Replication {
             }
             CoordinatorOutput::Log { sequence, mutation } => {
                 let assigned = self.log.push(&mutation);
-                assert_eq!(
-                    assigned.0, sequence,
-                    "the sync log and the coordinator agree on sequence numbers"
-                );
+                assert_eq!(assigned.0, sequence, "the coordinator tracks the sync log's position");
             }
             CoordinatorOutput::CatchUp { peer, from } => {
                 let slice = self.reader.slice(from);
@@ -659,7 +650,7 @@ impl Replication {
             let clock_error = self.coordinator.clock_error(now);
             return self.anti_entropy.on_merged(now, reply, clock_error);
         }
-        let Some(own) = self.state.as_ref().and_then(|state| state.own) else { return };
+        let Some(own) = self.local_node() else { return };
         let record = record.map(|it| mutation::access(it).expect("a local archive is valid"));
         self.traces.end(now.at, SpanPart::ReplicaRequest(reply.request, own), "answered");
         self.coordinator.on_reply(now, own, reply, record.as_ref());

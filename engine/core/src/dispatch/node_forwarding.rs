@@ -215,16 +215,10 @@ impl Forwarder {
 
     fn end_forwarded(&mut self, token: Token, is_relayed: bool) -> VecDeque<QueuedRequest> {
         let queue = self.queues.get_mut(&token).expect("the key has a queue");
-        assert!(
-            queue.forwarded_count > 0,
-            "a completed forwarded request was counted at its start"
-        );
+        assert!(queue.forwarded_count > 0, "the request was counted when it was forwarded");
         queue.forwarded_count -= 1;
         queue.relayed_count -= u32::from(is_relayed);
-        assert!(
-            queue.relayed_count <= queue.forwarded_count,
-            "relayed requests count as forwarded"
-        );
+        assert!(queue.relayed_count <= queue.forwarded_count, "a relay counts as forwarding");
         self.end(token)
     }
 
@@ -267,7 +261,7 @@ impl Replication {
 
     /// Returns true if some nodes may not know yet that this node has started.
     pub(super) fn is_new(&self, now: Now) -> bool {
-        self.is_new_until.is_none_or(|until| now.at < until)
+        self.is_new_until.is_none_or(|announced_at| now.at < announced_at)
     }
 
     /// Encodes a request under the next forwarding ID. Returns `None` for an API call without an
@@ -318,15 +312,11 @@ impl Replication {
         self.forwarder.next_id += 1;
         // The other node gets the full timeout from the moment it starts the request.
         let until = now.at + self.request_timeout + ROUND_TRIP_ALLOWANCE;
-        assert!(
-            self.forwarder.due_at().is_none_or(|due_at| due_at <= until),
-            "deadlines increase with the request ID"
-        );
+        assert!(self.forwarder.due_at() <= Some(until), "deadlines increase with the ID");
         let is_relayed = route == Route::Relay;
         self.traces.begin(now.at, SpanPart::Forwarded(id, to.node), request.name(), request.key());
-        self.forwarder
-            .forwarded
-            .insert(id, ForwardedRequest { request, node: to.node, until, is_relayed });
+        let forwarded = ForwardedRequest { request, node: to.node, until, is_relayed };
+        self.forwarder.forwarded.insert(id, forwarded);
         let queue = self.forwarder.queues.entry(token).or_default();
         queue.forwarded_count += 1;
         queue.forwarded_to = Some(to.node);
@@ -384,14 +374,8 @@ impl Replication {
                 continue;
             }
             let reply_to = ReplyTo::Peer { link, id, deadline };
-            let header = RequestHeader {
-                command,
-                protocol,
-                token,
-                level: Level::Linearizable,
-                client: 0,
-                writer: 0,
-            };
+            let level = Level::Linearizable;
+            let header = RequestHeader { command, protocol, token, level, client: 0, writer: 0 };
             let request = Request::new(&self.waiting, reply_to, header, arguments);
             self.queued.push_back(QueuedRequest::forwarded(request, is_relayed));
         }
@@ -498,8 +482,8 @@ impl Replication {
             }
             ReplicatedRequest::Job(mut job) => {
                 let is_valid = equivalent::value_of(&part, bytes).is_some_and(|it| job.replied(it));
-                let end = if is_valid { Ok(()) } else { Err(NO_REPLY) };
-                self.finish(ReplicatedRequest::Job(job), end, version);
+                let result = if is_valid { Ok(()) } else { Err(NO_REPLY) };
+                self.finish(ReplicatedRequest::Job(job), result, version);
             }
         }
     }

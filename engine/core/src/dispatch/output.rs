@@ -12,8 +12,8 @@ use rkyv::util::AlignedVec;
 use super::traces::Span;
 use crate::reply_to::LinkId;
 
+/// The destination of a message: one shard of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-/// A shard of a peer.
 pub struct Place {
     /// The peer's node ID.
     pub node: NodeId,
@@ -32,7 +32,7 @@ pub enum ReplicationOutput {
     /// Send a reply to a peer's coordinator.
     Response { link: LinkId, reply: Reply, record: Option<AlignedVec> },
     /// Forward a client request to a peer. If it cannot be sent, call
-    /// [`on_unsent`](super::Replication::on_unsent).
+    /// [`on_send_failed`](super::Replication::on_unsent).
     Command { to: Place, id: u64, entry: Vec<u8> },
     /// Send the reply to a request that a peer forwarded.
     CommandReply { link: LinkId, entry: Vec<u8> },

@@ -45,10 +45,8 @@ impl<T> ReadBarriers<T> {
 
     #[inline]
     pub(super) fn start_read(&mut self, sequence: Sequence) {
-        self.0
-            .entry(sequence)
-            .or_insert_with(|| Barrier { read_count: 0, held: VecDeque::new() })
-            .read_count += 1;
+        let empty = || Barrier { read_count: 0, held: VecDeque::new() };
+        self.0.entry(sequence).or_insert_with(empty).read_count += 1;
     }
 
     /// Returns the requests that no longer have to wait, in order.

@@ -52,12 +52,14 @@ impl Replication {
             reasons.push(Unready::Clearing);
         }
         reasons.extend(self.coordinator.clock_error(now).map(Unready::Clocks));
-        let (heard, replicas_min) = (self.heard(), state.topology.copies_min());
+        let readable = self.heard();
+        let acks_min = state.topology.copies_min();
         let is_served = |token: Token| {
-            self.quorums
-                .are_met(state.placement.set(token), replicas_min, |node| heard.contains(&node))
+            let set = state.placement.set(token);
+            self.quorums.are_met(set, acks_min, |node| readable.contains(&node))
         };
-        let runs = shards.ends().into_iter().flat_map(|own| state.placement.runs(own.0, own.1));
+        let range = shards.ends();
+        let runs = range.into_iter().flat_map(|(first, last)| state.placement.runs(first, last));
         let unserved = runs.filter(|(token, _)| !is_served(*token)).map(|(_, count)| count).sum();
         if unserved > 0 {
             reasons.push(Unready::NoQuorum(unserved));
@@ -80,11 +82,8 @@ impl Replication {
         let own = state.own.filter(|_| state.replica_state != ReplicaState::Empty);
         others.chain(own).collect()
     }
-}
 
-/// Support for reads at level `one` from other threads.
-impl Replication {
-    /// Returns true if this node would serve such a read from its local replica.
+    /// Returns true if another thread may serve a read at level `one` from the local replica.
     pub fn serves_alone(&self, token: Token) -> bool {
         self.is_sharing
             && self.coordinator.view().is_some_and(|view| view.local_replica(token).is_some())

@@ -15,7 +15,7 @@ use super::{Replication, ReplicationOutput, place};
 use crate::shard::Shard;
 use crate::shards::Shards;
 
-/// The versions that the core's shards have accepted.
+/// Gives anti-entropy read access to the versions in this core's shards.
 pub(super) struct Versions<'a>(pub(super) &'a Shards);
 
 impl anti_entropy::Versions for Versions<'_> {
@@ -68,7 +68,7 @@ impl Replication {
         record: Option<&Mutation<'_>>,
     ) {
         if let ReplyKind::StoredWatermark { mark } = reply.kind {
-            self.on_stored_watermark(from, reply.request, mark.into());
+            self.watermarks.on_stored_watermark(from, reply.request, mark.into());
         } else if AntiEntropy::owns_request(reply.request) {
             self.anti_entropy.on_reply(now, &Versions(shards), from, reply, record);
         } else {
@@ -85,11 +85,10 @@ impl Replication {
         while let Some(output) = self.anti_entropy.poll_output() {
             has_work = true;
             match output {
-                AntiEntropyOutput::PeerRequest { to, token, ask, query } => {
+                AntiEntropyOutput::PeerRequest { to, token, ask, query: mutation } => {
                     let to = self.state.as_ref().and_then(|state| place(state, to, token));
-                    let ask =
-                        to.map(|to| ReplicationOutput::PeerRequest { to, ask, mutation: query });
-                    self.outputs.extend(ask);
+                    let Some(to) = to else { continue };
+                    self.outputs.push_back(ReplicationOutput::PeerRequest { to, ask, mutation });
                 }
                 AntiEntropyOutput::Merge { ask, record } => self.local.push_back((ask, record)),
                 // Anti-entropy repeats these three outputs. Drop them until the removal of deleted

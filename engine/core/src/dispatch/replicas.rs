@@ -31,7 +31,6 @@ impl Replication {
         false
     }
 
-    /// Returns the context in which this core's replicas handle a request.
     #[inline]
     pub(super) fn context<'a>(
         &self,

@@ -43,7 +43,7 @@ impl Replication {
     /// Starts a scan of all slots, because some may now belong to other nodes.
     pub(super) fn start_slot_cleanup(&mut self, shards: &Shards) {
         // A node that is not a member keeps its data.
-        let is_member = self.state.as_ref().is_some_and(|state| state.own.is_some());
+        let is_member = self.local_node().is_some();
         self.slot_cleanup.at = shards.ends().map(|(first, _)| first).filter(|_| is_member);
     }
 
@@ -61,26 +61,25 @@ impl Replication {
 
     /// Removes a bounded number of the pending records.
     pub(super) fn advance_cleanup(&mut self, now: Instant, shards: &mut Shards) {
-        if self.slot_cleanup.due_at().is_none_or(|at| at > now) {
+        let cleanup = &mut self.slot_cleanup;
+        if cleanup.due_at().is_none_or(|at| at > now) {
             return;
         }
-        let had_deleted = !self.slot_cleanup.deleted.is_empty();
-        let count = self.slot_cleanup.deleted.len().min(ENTRIES_PER_TICK);
-        for (token, version) in self.slot_cleanup.deleted.drain(..count).collect::<Vec<_>>() {
-            let (shard, mut stored) = (shards.of(token), Vec::new());
-            shard.walk_versions(Stretch { first: token, last: token }, 1, &mut |_, version| {
-                stored.push(version);
-            });
+        let count = cleanup.deleted.len().min(ENTRIES_PER_TICK);
+        for (token, version) in cleanup.deleted.drain(..count).collect::<Vec<_>>() {
+            let shard = shards.of(token);
+            let mut stored = Vec::new();
+            let range = Stretch { first: token, last: token };
+            shard.walk_versions(range, 1, &mut |_, version| stored.push(version));
             // Keep a write that arrived in the meantime. There is one record, so a budget of one is
             // enough.
             if stored == [version] && shard.forget(token, token, 1).is_some() {
-                self.slot_cleanup.deleted.push_back((token, version));
-                self.slot_cleanup.retry_at = now + RETRY_DELAY;
+                cleanup.deleted.push_back((token, version));
+                cleanup.retry_at = now + RETRY_DELAY;
             }
         }
-        if had_deleted {
-            self.slot_cleanup.removed_at =
-                shards.iter_mut().map(|shard| shard.request_commit()).collect();
+        if count > 0 {
+            cleanup.removed_at = shards.iter_mut().map(|shard| shard.request_commit()).collect();
         }
         self.remove_migrated_slots(now, shards);
     }
@@ -93,10 +92,7 @@ impl Replication {
         let mut next = Some(at);
         // Most ranges are empty by now.
         let mut ranges_left = RANGES_PER_TICK;
-        while let Some(first) = next.filter(|first| *first <= end) {
-            if ranges_left == 0 {
-                break;
-            }
+        while let Some(first) = next.filter(|first| *first <= end && ranges_left > 0) {
             let last = state.placement.run_end(first).min(end);
             next = last.next();
             if !state.placement.set(first).nodes().contains(&own) {

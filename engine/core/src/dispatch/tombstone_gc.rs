@@ -14,9 +14,9 @@ const ENTRIES_PER_TICK: usize = 512;
 /// The state of this core's tombstone scan and of its anti-entropy report.
 #[derive(Debug, Default)]
 pub(super) struct TombstoneGc {
-    /// The next token to examine, or `None` if the scan is complete. Tombstones up to version
-    /// `through` are removed.
+    /// The next token to examine, or `None` if the scan is complete.
     at: Option<Token>,
+    /// Tombstones up to this version are removed.
     through: Version,
     /// The round in which the last scan started.
     round: u64,
@@ -29,32 +29,32 @@ impl Replication {
     /// Starts a tombstone scan once per round. Even if the version has not increased, older records
     /// may have expired since the last scan.
     pub(super) fn start_tombstone_gc(&mut self, shards: &Shards, collection: &Collection) {
-        let has_advanced = collection.collected() > self.tombstone_gc.through;
-        let is_due = collection.round != self.tombstone_gc.round && self.tombstone_gc.at.is_none();
-        if has_advanced || is_due && self.tombstone_gc.through > Version::ZERO {
-            self.tombstone_gc.through = collection.collected();
-            self.tombstone_gc.round = collection.round;
-            self.tombstone_gc.at = shards.ends().map(|(first, _)| first);
+        let gc = &mut self.tombstone_gc;
+        let has_advanced = collection.collected() > gc.through;
+        let is_due = collection.round != gc.round && gc.at.is_none() && gc.through > Version::ZERO;
+        if has_advanced || is_due {
+            gc.through = collection.collected();
+            gc.round = collection.round;
+            gc.at = shards.ends().map(|(first, _)| first);
         }
     }
 
     /// Removes a bounded number of tombstones, and sends the pending report once it is durable.
     pub(super) fn advance_tombstone_gc(&mut self, shards: &mut Shards) {
-        if let Some(at) = self.tombstone_gc.at {
-            let shard = shards.of(at);
-            let (next, last) = (
-                shard.forget_dead(at, self.tombstone_gc.through, ENTRIES_PER_TICK),
-                shard.range().last(),
-            );
-            assert!(next.is_none_or(|next| next > at), "the tombstone scan advances");
+        let gc = &mut self.tombstone_gc;
+        if let Some(cursor) = gc.at {
+            let shard = shards.of(cursor);
+            let next = shard.forget_dead(cursor, gc.through, ENTRIES_PER_TICK);
+            assert!(next.is_none_or(|next| next > cursor), "the tombstone scan advances");
+            let next_shard = shard.range().last().next();
             let end = shards.ends().map(|(_, end)| end);
-            self.tombstone_gc.at = next.or_else(|| last.next().filter(|next| Some(*next) <= end));
+            gc.at = next.or_else(|| next_shard.filter(|first| Some(*first) <= end));
         }
-        let Some((settled, positions)) = &self.tombstone_gc.pending_report else { return };
+        let Some((report, positions)) = &gc.pending_report else { return };
         assert_eq!(positions.len(), shards.iter().count(), "each shard has its log");
         if shards.iter().zip(positions).all(|(shard, position)| shard.is_durable(*position)) {
-            self.outputs.push_back(ReplicationOutput::Settled(*settled));
-            self.tombstone_gc.pending_report = None;
+            self.outputs.push_back(ReplicationOutput::Settled(*report));
+            gc.pending_report = None;
         }
     }
 
@@ -66,11 +66,8 @@ impl Replication {
         round: u64,
         floor: Timestamp,
     ) {
-        let is_new = self
-            .tombstone_gc
-            .pending_report
-            .as_ref()
-            .is_none_or(|(pending, _)| pending.round != round);
+        let pending = self.tombstone_gc.pending_report.as_ref();
+        let is_new = pending.is_none_or(|(report, _)| report.round != round);
         if is_new && self.coordinator.clock_error(now).is_none() {
             let positions = shards.iter_mut().map(|shard| shard.request_commit()).collect();
             let latest = self.coordinator.clock_mut().latest();
@@ -78,7 +75,6 @@ impl Replication {
         }
     }
 
-    /// Returns true if the tombstone scan is in progress.
     pub(super) const fn is_collecting(&self) -> bool {
         self.tombstone_gc.at.is_some()
     }

@@ -6,7 +6,7 @@
 //! | span | recorded by | starts | ends |
 //! |---|---|---|---|
 //! | [`SpanPart::Operation`] | the coordinator | with the operation | with its outcome |
-//! | [`SpanPart::ReplicaRequest`] | the coordinator, per replica | with the request | with the reply |
+//! | [`SpanPart::ReplicaRequest`] | the coordinator | with the request | with the reply |
 //! | [`SpanPart::Served`] | a replica | with the request | when the reply is durable and sent |
 //! | [`SpanPart::Forwarded`] | a node that forwards a request | with the request | with the reply |
 //!
@@ -25,14 +25,15 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::reply_to::LinkId;
 
-/// Maximum number of open spans. Keys are truncated to `KEY_BYTES_MAX` bytes.
+/// Maximum number of open spans. Further spans are dropped.
 const OPEN_COUNT_MAX: usize = 1_024;
+/// Longer keys are truncated in spans.
 const KEY_BYTES_MAX: usize = 128;
 
 /// Time after which an open span may be discarded.
 const SPAN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The part of an operation that a span covers.
+/// Identifies a span by the part of an operation that it covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SpanPart {
     /// An operation of this core's coordinator.
@@ -54,17 +55,16 @@ pub struct Span {
     pub operation: OpId,
     /// The command name or message kind.
     pub name: &'static str,
-    /// The key of the operation.
+    /// The key of the operation, truncated to 128 bytes.
     pub key: Vec<u8>,
-    /// The start time.
+    /// The start time on this node's monotonic clock.
     pub began: Instant,
-    /// The duration.
+    /// The elapsed time, with the resolution of an event loop iteration.
     pub took: Duration,
     /// The outcome, as one word.
     pub end: &'static str,
 }
 
-/// A span that has not ended.
 struct OpenSpan {
     operation: OpId,
     name: &'static str,
@@ -123,17 +123,16 @@ impl Traces {
         if matches!(ask.kind, PeerRequestKind::Prepare | PeerRequestKind::Accept) {
             self.join_round(op_of(ask.request).0, key);
         }
-        to.iter().for_each(|node| {
+        for node in to {
             self.open(now, SpanPart::ReplicaRequest(ask.request, *node), name, key);
-        });
+        }
     }
 
     /// Assigns the ID of a consensus round to the open operations on its key.
     fn join_round(&mut self, round: OpId, key: &[u8]) {
+        let key = &key[..key.len().min(KEY_BYTES_MAX)];
         for (part, open) in &mut self.open {
-            if matches!(part, SpanPart::Operation(_))
-                && open.key == key[..key.len().min(KEY_BYTES_MAX)]
-            {
+            if matches!(part, SpanPart::Operation(_)) && open.key == key {
                 open.operation = round;
             }
         }

@@ -50,12 +50,19 @@ struct LocalWatermarks {
     shard: u16,
     /// The durable version when the peers were first queried.
     opened: Version,
-    /// The current durable version, initially equal to `opened`.
+    /// The current durable version, initially equal to `at_startup`.
     durable: Version,
-    /// The last observed log position, and the version that becomes durable with it.
-    settling: (LogPosition, Version),
+    /// The version that is durable once the log is durable up to `position`.
+    pending: Version,
+    position: LogPosition,
     /// The last version sent to the peers.
     sent: Version,
+}
+
+impl LocalWatermarks {
+    const fn new(shard: u16, durable: Version, position: LogPosition) -> Self {
+        Self { shard, opened: durable, durable, pending: durable, position, sent: Version::ZERO }
+    }
 }
 
 /// The state of the check that the stores contain all acknowledged writes.
@@ -64,7 +71,7 @@ enum Check {
     /// Not started, because this core does not know its peers yet.
     #[default]
     Due,
-    /// In progress. `open` holds the (peer, shard) pairs that have not replied.
+    /// In progress. `awaited` holds the (peer, shard) pairs that have not replied.
     Querying { open: BTreeSet<(NodeId, u16)>, query_at: Instant, until: Instant },
     /// The stores have lost data. The membership protocol is notified repeatedly until the cluster
     /// state reflects it.
@@ -91,7 +98,6 @@ pub(super) struct Watermarks {
 }
 
 impl Watermarks {
-    /// Returns when the next work is due.
     pub(super) fn due_at(&self) -> Option<Instant> {
         let check = match &self.check {
             Check::Querying { query_at, until, .. } => Some(*query_at.min(until)),
@@ -135,20 +141,12 @@ impl Watermarks {
         timeout: Duration,
     ) {
         if self.own.is_empty() {
-            let own = |shard: &Shard| {
-                let (durable, position) = (shard.resume_after(), shard.appended());
-                let settling = (position, durable);
-                LocalWatermarks {
-                    shard: shard.index(),
-                    opened: durable,
-                    durable,
-                    settling,
-                    sent: Version::ZERO,
-                }
-            };
-            self.own = shards.iter().filter(|shard| shard.has_log()).map(own).collect();
+            let logged = shards.iter().filter(|shard| shard.has_log());
+            let new =
+                |it: &Shard| LocalWatermarks::new(it.index(), it.resume_after(), it.appended());
+            self.own = logged.map(new).collect();
         }
-        self.on_store(state.own.and_then(|own| state.topology.by_node(own)).map(|it| it.store));
+        self.on_store(local_store(state));
         let alive_peers = state.alive.iter().copied().filter(|node| state.own != Some(*node));
         let alive_peers: BTreeSet<NodeId> = alive_peers.collect();
         if !alive_peers.is_subset(&self.recipients) {
@@ -156,28 +154,24 @@ impl Watermarks {
             self.own.iter_mut().for_each(|own| own.sent = Version::ZERO);
             self.send_at = self.send_at.or(Some(now.at + SEND_INTERVAL));
         }
+        let is_serving = state.replica_state == ReplicaState::Serving;
         match &mut self.check {
             _ if state.own.is_none() => {}
-            Check::Due
-                if state.replica_state == ReplicaState::Serving
-                    && shards.iter().any(Shard::has_lost_records) =>
-            {
+            Check::Due if is_serving && shards.iter().any(Shard::has_lost_records) => {
                 self.check = Check::Failed { send_at: now.at };
             }
-            Check::Due if state.replica_state == ReplicaState::Serving => {
+            Check::Due if is_serving => {
                 // Watermarks may already have been sent for writes since the store was opened.
                 self.own.iter_mut().for_each(|own| own.opened = own.durable);
                 // Check empty stores as well, because one may have been rolled back to a time when
                 // it was empty.
-                let open = self.own.iter().map(|own| own.shard);
-                let open =
-                    open.flat_map(|shard| alive_peers.iter().map(move |node| (*node, shard)));
-                let open = open.collect();
+                let peers = |shard: u16| alive_peers.iter().map(move |node| (*node, shard));
+                let open = self.own.iter().flat_map(|own| peers(own.shard)).collect();
                 self.check = Check::Querying { open, query_at: now.at, until: now.at + timeout };
             }
             Check::Querying { open, .. } => open.retain(|(node, _)| alive_peers.contains(node)),
             Check::Due | Check::Failed { .. }
-                if matches!(state.replica_state, ReplicaState::Serving | ReplicaState::Frozen) => {}
+                if is_serving || state.replica_state == ReplicaState::Frozen => {}
             Check::Due | Check::Failed { .. } => self.check = Check::Unnecessary,
             Check::Passed | Check::Unnecessary => {}
         }
@@ -185,8 +179,8 @@ impl Watermarks {
         self.peers.retain(|(node, _), _| state.topology.by_node(*node).is_some());
     }
 
-    /// See [`Replication::on_stored_watermark`].
-    fn on_stored_watermark(&mut self, from: NodeId, request: u64, mark: Version) {
+    /// Handles a peer's reply with the watermark that it holds for one of this core's shards.
+    pub(super) fn on_stored_watermark(&mut self, from: NodeId, request: u64, mark: Version) {
         let Some(own) = self.own.iter().find(|own| request == request_id_of(own.shard)) else {
             return;
         };
@@ -209,13 +203,13 @@ impl Replication {
     /// Queries peers for this core's old watermarks and sends them the new ones, when due.
     pub(super) fn advance_watermarks(&mut self, now: Now, shards: &Shards) {
         let Some(state) = &self.state else { return };
-        let Some(store) = state.own.and_then(|own| state.topology.by_node(own)).map(|it| it.store)
-        else {
+        let watermarks = &mut self.watermarks;
+        let Some(store) = local_store(state) else {
             // A node that is not a member has acknowledged nothing.
-            (self.watermarks.send_at, self.watermarks.check) = (None, Check::Unnecessary);
+            watermarks.send_at = None;
+            watermarks.check = Check::Unnecessary;
             return;
         };
-        let watermarks = &mut self.watermarks;
         if let Check::Querying { open, query_at, until } = &mut watermarks.check {
             if open.is_empty() || *until <= now.at {
                 watermarks.check = Check::Passed;
@@ -235,7 +229,7 @@ impl Replication {
         }
         let logs = || shards.iter().filter(|shard| shard.has_log());
         let has_new_writes =
-            |(own, shard): (&LocalWatermarks, &Shard)| shard.appended() > own.settling.0;
+            |(own, shard): (&LocalWatermarks, &Shard)| shard.appended() > own.position;
         if watermarks.send_at.is_none() && watermarks.own.iter().zip(logs()).any(has_new_writes) {
             watermarks.send_at = Some(now.at + SEND_INTERVAL);
         }
@@ -249,16 +243,17 @@ impl Replication {
         }
         for (own, shard) in watermarks.own.iter_mut().zip(logs()) {
             assert_eq!(own.shard, shard.index());
-            if shard.is_durable(own.settling.0) {
-                own.durable = own.settling.1;
-                own.settling = (shard.appended(), shard.resume_after());
+            if shard.is_durable(own.position) {
+                own.durable = own.pending;
+                own.position = shard.appended();
+                own.pending = shard.resume_after();
             }
-            if own.settling.1 > own.durable {
+            if own.pending > own.durable {
                 watermarks.send_at = Some(now.at + SEND_INTERVAL);
             }
             if own.durable > own.sent {
                 own.sent = own.durable;
-                tracing::debug!(own.shard, "sending the durable watermark to peers");
+                tracing::debug!(own.shard = own.shard, "sending the durable watermark to peers");
                 for node in &watermarks.recipients {
                     let header = StoreWatermark { shard: own.shard, store, version: own.durable };
                     self.outputs.extend(ask(state, *node, PeerRequestKind::Mark, header));
@@ -267,7 +262,7 @@ impl Replication {
         }
     }
 
-    /// Returns the watermarks that a peer has sent.
+    /// Returns the latest watermark that a peer has sent for each of its shards.
     pub fn marks_of(&self, peer: NodeId) -> impl Iterator<Item = (u16, Version)> {
         let of_peer = self.watermarks.peers.iter().filter(move |((node, _), _)| *node == peer);
         of_peer.map(|((_, shard), (_, version))| (*shard, *version))
@@ -294,14 +289,15 @@ impl Replication {
         let reply = Reply::new(ask.request, kind);
         self.outputs.push_back(ReplicationOutput::Response { link, reply, record: None });
     }
-
-    /// Handles a peer's reply with the watermark that it holds for one of this core's shards.
-    pub(super) fn on_stored_watermark(&mut self, from: NodeId, request: u64, mark: Version) {
-        self.watermarks.on_stored_watermark(from, request, mark);
-    }
 }
 
-/// Builds the message that sends a shard's watermark to a peer or queries it.
+/// Returns the ID of this node's store in the topology, if the node is a member.
+fn local_store(state: &ClusterState) -> Option<u64> {
+    Some(state.topology.by_node(state.own?)?.store)
+}
+
+/// Builds the message that sends a shard's watermark to a peer or queries it. The key holds the
+/// shard index and the value holds the store ID, both little-endian.
 fn ask(
     state: &ClusterState,
     node: NodeId,
@@ -317,6 +313,7 @@ fn ask(
     Some(ReplicationOutput::PeerRequest { to, ask, mutation })
 }
 
+/// Avoids ID 0, which asks for no reply.
 fn request_id_of(shard: u16) -> u64 {
     u64::from(shard) + 1
 }
@@ -341,10 +338,8 @@ mod tests {
 
     /// Returns the state of a one-shard core that has queried a peer for its watermark.
     fn querying() -> Watermarks {
-        let (durable, sent) = (version(5), Version::ZERO);
-        let settling = (LogPosition(0), durable);
         let mut watermarks = Watermarks::default();
-        watermarks.own.push(LocalWatermarks { shard: 0, opened: durable, durable, settling, sent });
+        watermarks.own.push(LocalWatermarks::new(0, version(5), LogPosition(0)));
         watermarks.on_store(Some(1));
         let (query_at, until) = (Instant::ZERO, Instant::ZERO + Duration::from_secs(1));
         watermarks.check = Check::Querying { open: BTreeSet::from([(PEER, 0)]), query_at, until };

@@ -42,6 +42,7 @@ enum BranchState {
     Running,
     /// Waits for the votes of the other cores.
     Voting,
+    /// Holds its locks and waits for the last core's `Prepare` or `Commit`.
     Locked,
     Preparing,
     Writing,
@@ -123,15 +124,16 @@ impl Branches {
 
     pub(super) fn on_prepare(&mut self, id: BranchId, commit: Commit, coordinator: BranchAddress) {
         let Some(branch) = self.in_state(id, BranchState::Locked) else { return };
-        (branch.commit, branch.state) = (commit, BranchState::Preparing);
+        branch.commit = commit;
+        branch.state = BranchState::Preparing;
         branch.coordinator = Some(coordinator);
         self.runnable.push_back(id);
     }
 
     pub(super) fn on_vote(&mut self, id: BranchId, Vote { core, commit, refusal }: Vote) {
         let Some(branch) = self.in_state(id, BranchState::Voting) else { return };
-        branch.execution.as_mut().expect("the last core has the transaction").stop(core).commit =
-            commit;
+        let execution = branch.execution.as_mut().expect("the last core has the transaction");
+        execution.stop(core).commit = commit;
         branch.failure = branch.failure.take().or(refusal);
         branch.votes_needed -= 1;
         if branch.votes_needed == 0 {
@@ -142,7 +144,8 @@ impl Branches {
 
     pub(super) fn on_commit(&mut self, id: BranchId, commit: Commit) {
         let Some(branch) = self.in_state(id, BranchState::Locked) else { return };
-        (branch.commit, branch.state) = (commit, BranchState::Writing);
+        branch.commit = commit;
+        branch.state = BranchState::Writing;
         self.runnable.push_back(id);
     }
 
@@ -152,8 +155,8 @@ impl Branches {
         for id in orphans.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.on_commit(id, Commit::default());
             if let Some(branch) = self.in_state(id, BranchState::Voting) {
-                (branch.failure, branch.state) =
-                    (Some(Error::Interrupted.into()), BranchState::Writing);
+                branch.failure = Some(Error::Interrupted.into());
+                branch.state = BranchState::Writing;
                 self.runnable.push_back(id);
             }
         }
@@ -257,7 +260,8 @@ impl Core {
     fn advance(&mut self, id: BranchId, mut branch: Box<Branch>) -> Option<Box<Branch>> {
         let is_orphan = branch.participants.iter().any(|core| self.links.is_stopped(*core));
         if is_orphan && branch.state < BranchState::Writing {
-            (branch.failure, branch.coordinator) = (Some(Error::Interrupted.into()), None);
+            branch.failure = Some(Error::Interrupted.into());
+            branch.coordinator = None;
         }
         while branch.pending_count == 0 && branch.state != BranchState::Locked {
             if branch.state == BranchState::Reporting {
@@ -272,11 +276,8 @@ impl Core {
             }
             self.shards.discard_waits();
             if let Some(to) = branch.coordinator.take() {
-                let vote = Vote {
-                    core: self.id,
-                    commit: std::mem::take(&mut branch.commit),
-                    refusal: next.err(),
-                };
+                let commit = std::mem::take(&mut branch.commit);
+                let vote = Vote { core: self.id, commit, refusal: next.err() };
                 self.send(to.core, TransactionStep::Vote(to.id, vote));
                 branch.state = BranchState::Locked;
                 break;
@@ -320,10 +321,9 @@ impl Core {
         }
         branch.state = BranchState::Running;
         let is_large = |it: &Execution| it.progress.out.len() > LARGE_REPLY_BYTES;
-        let mut older =
-            self.branches.all.range(..id).filter(|(_, it)| it.state == BranchState::Running);
-        if is_large(execution) && older.any(|(_, it)| it.execution.as_deref().is_some_and(is_large))
-        {
+        let older = self.branches.all.range(..id).map(|(_, other)| other);
+        let running = older.filter(|other| other.state == BranchState::Running);
+        if is_large(execution) && running.filter_map(|it| it.execution.as_deref()).any(is_large) {
             return Err(Error::Busy.into());
         }
         self.branches.with_memory_budget(id, execution, |it| it.run(&mut self.shards))?;
@@ -334,8 +334,8 @@ impl Core {
         }
         for stop in execution.stops.iter_mut().filter(|stop| !stop.commit.is_empty()) {
             let to = stop.branch.expect("a transaction runs with all its locks");
-            let (commit, from) =
-                (std::mem::take(&mut stop.commit), BranchAddress { core: self.id, id });
+            let commit = std::mem::take(&mut stop.commit);
+            let from = BranchAddress { core: self.id, id };
             self.links.send(stop.core, TransactionStep::Prepare(to, commit, from));
             branch.votes_needed += 1;
         }

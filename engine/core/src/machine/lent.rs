@@ -4,7 +4,6 @@ use gridkv_cluster::Token;
 
 use super::Core;
 use super::requests::must_wait;
-use crate::account::Account;
 use crate::disk_queue::DiskQueue;
 use crate::job::Access;
 use crate::locks::Locks;
@@ -12,18 +11,12 @@ use crate::shard::Shard;
 
 /// The shards of a core, with the state that determines whether work on a key must wait. Empty
 /// while nothing is lent.
+#[derive(Default)]
 pub struct LentShards {
     shards: Vec<Shard>,
     disk_queue: DiskQueue,
     locks: Locks,
     is_replicated: bool,
-}
-
-impl Default for LentShards {
-    fn default() -> Self {
-        let disk_queue = DiskQueue::new(0, Account::default());
-        Self { shards: Vec::new(), disk_queue, locks: Locks::default(), is_replicated: false }
-    }
 }
 
 impl LentShards {

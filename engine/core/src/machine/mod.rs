@@ -115,7 +115,8 @@ impl Core {
     /// Panics if the number of stores differs from the number of shards that the layout assigns to
     /// the core.
     pub fn new(setup: Setup) -> Self {
-        let (id, waiting) = (setup.id, Account::default());
+        let id = setup.id;
+        let waiting = Account::default();
         let shards =
             Shards::new(setup.layout, id, setup.stores, setup.shards, WorkBudget::new(setup.clock));
         let replicate = |options| Box::new(Replication::new(options, &shards, waiting.clone()));
@@ -166,10 +167,7 @@ impl Core {
         let is_idle = self.disk_queue.len() == 0
             && self.transactions.is_empty()
             && self.replication.is_none();
-        assert!(
-            !is_idle || self.waiting.bytes() == 0,
-            "only pending work is charged to the account"
-        );
+        assert!(!is_idle || self.waiting.bytes() == 0, "an idle core holds no requests");
         self.release_decided(now) || has_run
     }
 
@@ -206,12 +204,8 @@ impl Core {
         let result = event(self.replication.as_mut()?, &mut self.shards);
         while let Some(completed) = self.replication.as_mut()?.poll_completed() {
             match completed {
-                CompletedRequest::Request {
-                    reply_to: ReplyTo::Client(reply_slot),
-                    part,
-                    bytes,
-                } => {
-                    self.outputs.push_back(CoreOutput::ReplyPart(reply_slot, part, bytes));
+                CompletedRequest::Request { reply_to: ReplyTo::Client(slot), part, bytes } => {
+                    self.outputs.push_back(CoreOutput::ReplyPart(slot, part, bytes));
                 }
                 CompletedRequest::Request { reply_to, part, bytes } => {
                     self.send_reply(reply_to, part, &bytes);

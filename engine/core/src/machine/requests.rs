@@ -89,14 +89,11 @@ impl Core {
             return self.links.request(owner, reply_slot, header, arguments);
         }
         let request = Request::new(&self.waiting, reply_to, header, arguments);
-        match &mut self.replication {
-            Some(replication) => replication.ask(QueuedRequest::request(request, header.level)),
-            None => self.disk_queue.push(
-                Some(header.token),
-                Waiting::Request(request),
-                self.shards.take_waits(),
-            ),
+        if let Some(replication) = &mut self.replication {
+            return replication.ask(QueuedRequest::request(request, header.level));
         }
+        let waits = self.shards.take_waits();
+        self.disk_queue.push(Some(header.token), Waiting::Request(request), waits);
     }
 
     /// Queues a job for which [`Core::attempt`] returned `None`.
@@ -148,7 +145,9 @@ impl Core {
                 (!header.command.has(Flag::Fast)).then(|| core.effort().clock().monotonic());
             core.serve_one(reply_to, header, arguments);
             core.effort().add(WorkBudget::REQUEST);
-            started_at.inspect(|started_at| core.effort().add_since(*started_at));
+            if let Some(started_at) = started_at {
+                core.effort().add_since(started_at);
+            }
             !core.effort().is_spent()
         });
     }
@@ -288,11 +287,7 @@ impl Core {
     /// Sends the replies that were held for a durable point, or fails them if its log has failed.
     pub(super) fn release(&mut self, hold: DurablePoint, replies: HeldReplies) {
         let state = self.shards.hold_state(hold);
-        assert_ne!(
-            state,
-            HoldState::Waiting,
-            "replies are released only when their log is durable or has failed"
-        );
+        assert_ne!(state, HoldState::Waiting, "the log must be durable or have failed");
         let error = (state == HoldState::Lost).then_some(Error::NotDurable);
         for (reply_to, part, bytes) in replies.parts() {
             match error.clone() {
@@ -318,9 +313,7 @@ impl Core {
                 self.outputs.push_back(CoreOutput::ReplyPart(reply_slot, part, bytes.to_vec()));
             }
             ReplyTo::Core { core, id } => self.links.send_reply(core, id, part, bytes),
-            ReplyTo::Peer { .. } => {
-                unreachable!("replies to peers are sent by the replication module")
-            }
+            ReplyTo::Peer { .. } => unreachable!("the replication module replies to peers"),
         }
     }
 

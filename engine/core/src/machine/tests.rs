@@ -2,7 +2,6 @@
 //! covered in `tests/sim/src/standalone`.
 
 use std::cell::Cell;
-use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::quorum::Level;
@@ -23,29 +22,33 @@ use crate::views::ViewOptions;
 const LAYOUT: Layout = Layout { core_count: 2, shard_count: 2 };
 const NOW: Now = Now::new(Instant::ZERO, WallTime::from_millis(1_700_000_000_000));
 
-fn token_key() -> TokenKey {
+pub(crate) fn token_key() -> TokenKey {
     TokenKey::new([1; TokenKey::BYTES])
 }
 
 fn parse(line: &str) -> (&'static Command, Vec<&[u8]>) {
     let words: Vec<&[u8]> = line.split(' ').map(str::as_bytes).collect();
-    (table::find(words[0]).unwrap(), words)
+    (table::lookup(&words).unwrap(), words)
 }
 
 fn core(id: usize, disk: Option<&SimulatedDisk>) -> Core {
     core_with_clock(id, disk, Rc::new(ManualClock::default()))
 }
 
-fn core_with_clock(id: usize, disk: Option<&SimulatedDisk>, clock: Rc<dyn Clock>) -> Core {
-    let options = Options {
+pub(crate) fn store_options(range: ShardRange) -> Options {
+    Options {
         token_key: token_key(),
-        range: ShardRange::new(u16::try_from(id).unwrap(), LAYOUT.shard_count),
+        range,
         disk: None,
         memory_bytes_max: None,
         eviction: Eviction::Refuse,
         tombstones: Tombstones::Drop,
         seed: 1,
-    };
+    }
+}
+
+fn core_with_clock(id: usize, disk: Option<&SimulatedDisk>, clock: Rc<dyn Clock>) -> Core {
+    let options = store_options(ShardRange::new(u16::try_from(id).unwrap(), LAYOUT.shard_count));
     let setup = file::Setup {
         cache_bytes_max: 0,
         durability: Durability::Commit,
@@ -64,13 +67,7 @@ fn core_with_clock(id: usize, disk: Option<&SimulatedDisk>, clock: Rc<dyn Clock>
         id,
         layout: LAYOUT,
         stores: vec![store],
-        shards: ShardOptions {
-            token_key: token_key(),
-            durability: Durability::Commit,
-            value_bytes_max: 1 << 10,
-            longest_value: Arc::default(),
-            changed: Rc::default(),
-        },
+        shards: ShardOptions::new(token_key(), 1 << 10),
         waiting_bytes_max: usize::MAX,
         clock,
         replication: None,
@@ -135,7 +132,7 @@ impl Pair {
         while let Some(output) = self.cores[0].poll_output() {
             let (CoreOutput::ReplyPart(slot, _, bytes) | CoreOutput::Reply(slot, bytes)) = output
             else {
-                panic!("the output is no reply")
+                panic!("expected a reply")
             };
             self.receive(slot, &bytes);
         }
@@ -316,8 +313,7 @@ impl Clock for Starved {
 fn single_key_transaction_is_limited_by_cpu_time() {
     let reply = |clock| {
         let (mut core, token) = (core_with_clock(0, None, clock), token_key().token(b"b"));
-        let (_, words) = parse("GRIDKV BLOCK b any multi 2 INCR b 2 INCR b");
-        let command = table::command_of(words[0], || Some(words[1])).unwrap();
+        let (command, words) = parse("GRIDKV BLOCK b any multi 2 INCR b 2 INCR b");
         let (shard, mut out) = (core.shards.of(token), Vec::new());
         shard.start_dry_run(DryRun::known(None, Version::ZERO));
         command.run_part(shard, token, &words, &mut out, Protocol::Resp2);

@@ -17,7 +17,8 @@ use crate::error::{Error, Outcome};
 use crate::job::Access;
 use crate::pubsub::published;
 use crate::reply_to::ReplySlot;
-use crate::resp::{Protocol, Reply};
+use crate::resp::Protocol;
+use crate::resp::reply::encode_error;
 use crate::shards::Shards;
 use crate::transaction::execution::{
     Execution, Participants, Report, TransactionId, TransactionStep,
@@ -248,8 +249,9 @@ impl Core {
 
     fn report_done(&mut self, mut execution: Box<Execution>, progress: TransactionProgress) {
         execution.progress = progress;
-        let (TransactionId { home, number }, execution) = (execution.id, Some(execution));
-        let report = Report { number, failure: None, has_written: true, execution };
+        let TransactionId { home, number } = execution.id;
+        let report =
+            Report { number, failure: None, has_written: true, execution: Some(execution) };
         self.send(home, TransactionStep::Report(report));
     }
 
@@ -315,11 +317,9 @@ impl Core {
 
 /// Returns the reply for a transaction that failed as a whole.
 fn error_reply(failure: &Failure, is_multi: bool) -> Vec<u8> {
-    let (mut text, mut out) = (failure.to_string(), Vec::new());
+    let mut text = failure.to_string();
     if is_multi && !text.starts_with("UNKNOWN ") {
         text.insert_str(0, "EXECABORT Transaction discarded because of: ");
     }
-    // Errors are the same in both protocols.
-    Reply::new(&mut out, Protocol::Resp2).error(text);
-    out
+    encode_error(text)
 }

@@ -37,6 +37,7 @@ struct PeerState {
     has_topics: bool,
     /// The peer may have lost the series since the latest update was sent.
     must_check: bool,
+    /// The latest interest version that the peer has acknowledged in full.
     confirmed: u64,
     /// The bytes of the topics that have changed since the last acknowledgement.
     changed_bytes: usize,
@@ -128,7 +129,8 @@ impl Announcer {
         }
         // A peer that starts a new series may also have lost this node's series.
         if let Some(peer) = self.peers.get_mut(&from).filter(|_| position.number == 1) {
-            (peer.due_at, peer.must_check) = (Some(now), true);
+            peer.due_at = Some(now);
+            peer.must_check = true;
         }
         Some(PeerMessage::Taken(position, directory.on_interest(from, position, topics)))
     }
@@ -158,12 +160,8 @@ impl PeerState {
         for kind in [TopicKind::Channel, TopicKind::Pattern, TopicKind::Shard, TopicKind::Changes] {
             directory.visit(kind, |name| _ = unsent.insert(Topic { kind, name: name.to_vec() }));
         }
-        Self {
-            position: Position { series, number: 0 },
-            unsent,
-            due_at: Some(now),
-            ..Self::default()
-        }
+        let position = Position { series, number: 0 };
+        Self { position, unsent, due_at: Some(now), ..Self::default() }
     }
 
     fn poll_update(
@@ -191,7 +189,8 @@ impl PeerState {
         } else if !is_due {
             return None;
         }
-        (self.due_at, self.must_check) = (Some(now + RETRANSMIT_INTERVAL), false);
+        self.due_at = Some(now + RETRANSMIT_INTERVAL);
+        self.must_check = false;
         let (topics, _) = self.unacknowledged.get_or_insert_with(|| {
             // Use a new number. Repeating the first update without its topics would be accepted by
             // a peer that has lost the series.

@@ -147,7 +147,8 @@ impl ChangedKeys {
     }
 
     pub(super) fn take(&self, now: WallTime) -> Vec<u8> {
-        let (timers, mut entries) = (&mut *self.timers.borrow_mut(), self.pending.take());
+        let timers = &mut *self.timers.borrow_mut();
+        let mut entries = self.pending.take();
         if !self.directory.is_tracked() {
             *timers = Timers::default();
         }

@@ -281,10 +281,8 @@ impl Directory {
     /// Visits, in order, the topics of `kind` that have subscribers on this node.
     pub fn visit(&self, kind: TopicKind, mut visit: impl FnMut(&[u8])) {
         let table = self.read();
-        table.topics[kind as usize]
-            .iter()
-            .filter(|(_, it)| it.count > 0)
-            .for_each(|(name, _)| visit(name));
+        let topics = table.topics[kind as usize].iter();
+        topics.filter(|(_, audience)| audience.count > 0).for_each(|(name, _)| visit(name));
     }
 
     /// Returns the number of changes to this node's set of topics. Always 0 outside a cluster.
@@ -308,10 +306,8 @@ impl Directory {
     /// they complete.
     pub(super) fn take_unannounced(&self) -> (BTreeSet<Topic>, u64) {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
-        (
-            table.unannounced.as_mut().map(std::mem::take).unwrap_or_default(),
-            self.interest_version(),
-        )
+        let topics = table.unannounced.as_mut().map(std::mem::take).unwrap_or_default();
+        (topics, self.interest_version())
     }
 
     /// Applies an interest update from a peer. Returns false if an earlier update is missing.
@@ -321,12 +317,8 @@ impl Directory {
         position: Position,
         topics: Vec<(Topic, bool)>,
     ) -> bool {
-        let last = self
-            .read()
-            .peers
-            .get(&node)
-            .map(|(last, _)| *last)
-            .filter(|it| it.series == position.series);
+        let last = self.read().peers.get(&node).map(|(last, _)| *last);
+        let last = last.filter(|last| last.series == position.series);
         if position.number <= last.map_or(0, |it| it.number) {
             return true;
         }
@@ -337,8 +329,8 @@ impl Directory {
             if last.is_none() {
                 table.remove_peer(node);
             }
-            if topics.iter().map(|(topic, _)| update_bytes(topic)).sum::<usize>() < UPDATE_BYTES_MAX
-            {
+            let bytes: usize = topics.iter().map(|(topic, _)| update_bytes(topic)).sum();
+            if bytes < UPDATE_BYTES_MAX {
                 table.complete.insert(node);
             }
             let (_, mut existing) = table.peers.remove(&node).unwrap_or_default();

@@ -94,9 +94,9 @@ pub trait Connections<C> {
     fn outlet(&mut self, connection: C) -> Option<Outlet>;
     /// Returns true if the connection's user may read `key`.
     fn may_read(&mut self, connection: C, key: &[u8]) -> bool;
-    /// Appends a copy of `bytes` to the queue of a connection that has an outlet.
+    /// Appends a copy of `bytes` to the queue of an open connection.
     fn write(&mut self, connection: C, bytes: &[u8]);
-    /// Appends a reference to `frame` to the queue of a connection that has an outlet.
+    /// Appends a reference to `frame` to the queue of an open connection.
     fn share(&mut self, connection: C, frame: &SharedFrame);
     /// Closes a connection.
     fn disconnect(&mut self, connection: C, reason: Disconnect);
@@ -221,18 +221,13 @@ impl Encoder {
             self.frames.create(out)
         };
         let Some(pattern) = pattern else {
-            return self.cache.for_channel[usize::from(protocol == Protocol::Resp3)]
-                .get_or_insert_with(create)
-                .clone();
+            let cached = &mut self.cache.for_channel[usize::from(protocol == Protocol::Resp3)];
+            return cached.get_or_insert_with(create).clone();
         };
-        self.cache.for_pattern.take_if(|(cached_pattern, cached_protocol, _)| {
-            (&cached_pattern[..], *cached_protocol) != (pattern, protocol)
-        });
-        self.cache
-            .for_pattern
-            .get_or_insert_with(|| (pattern.to_vec(), protocol, create()))
-            .2
-            .clone()
+        let cached = &mut self.cache.for_pattern;
+        cached.take_if(|(name, version, _)| (&name[..], *version) != (pattern, protocol));
+        let (.., frame) = cached.get_or_insert_with(|| (pattern.to_vec(), protocol, create()));
+        frame.clone()
     }
 
     /// Returns the frame with the payload of a long message.
@@ -263,9 +258,9 @@ impl<X> Sender<'_, X> {
                 let frame = self.encoder.encode_short(run, outlet.protocol, pattern, self.effort);
                 self.queue(connection, &mut outlet, &frame)
             }
-            Some(matches) => messages(run).try_for_each(|message| {
-                let is_long = message.2.len() > TINY_BYTES_MAX && run.len() > RUN_BYTES_MAX;
-                let payload = is_long.then(|| self.encoder.encode_long(message.2, self.effort));
+            Some(matches) => messages(run).try_for_each(|message @ (_, _, payload)| {
+                let is_long = payload.len() > TINY_BYTES_MAX && run.len() > RUN_BYTES_MAX;
+                let payload = is_long.then(|| self.encoder.encode_long(payload, self.effort));
                 matches.iter().try_for_each(|pattern| {
                     self.queue_one(connection, &mut outlet, *pattern, message, payload.as_ref())
                 })
@@ -332,7 +327,7 @@ impl Outlet {
 }
 
 impl<C: Copy> Fanout<C> {
-    /// Creates the fan-out of `core`. Its work is charged to `effort`.
+    /// Creates the fan-out of `core`. Its work is charged to `budget`.
     #[must_use]
     pub fn new(core: usize, directory: Arc<Directory>, effort: WorkBudget) -> Self {
         Self {
@@ -481,8 +476,8 @@ impl<C: Copy> Fanout<C> {
     ) {
         self.subscriptions.renew_budgets(now);
         let saved_cache = std::mem::take(&mut self.encoder.cache);
-        let (keyspace_channel, keyevent_channel) =
-            ([KEYSPACE, key].concat(), [KEYEVENT, name].concat());
+        let keyspace_channel = [KEYSPACE, key].concat();
+        let keyevent_channel = [KEYEVENT, name].concat();
         for (channel, payload) in [(&keyspace_channel, name), (&keyevent_channel, key)] {
             let mut run = Vec::new();
             Entry::Message { kind: TopicKind::Channel, channel, payload }.push(&mut run);

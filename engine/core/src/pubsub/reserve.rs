@@ -34,8 +34,8 @@ impl Reserve {
         payload_bytes: usize,
         bytes_max: usize,
     ) -> bool {
-        let (topic, bytes) =
-            (Topic { kind, name: channel.to_vec() }, ENTRY_BYTES + channel.len() + payload_bytes);
+        let topic = Topic { kind, name: channel.to_vec() };
+        let bytes = ENTRY_BYTES + channel.len() + payload_bytes;
         let channel_bytes = self.by_channel.get(&topic).unwrap_or(&0) + bytes;
         let fits = channel_bytes <= bytes_max / QUOTA_DIVISOR && self.bytes + bytes <= bytes_max;
         if fits {

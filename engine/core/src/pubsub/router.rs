@@ -305,7 +305,8 @@ impl Router {
     fn audience(&mut self, kind: TopicKind, name: &[u8]) -> Rc<Audience> {
         let version = self.directory().version();
         if version != self.version || self.cached[kind as usize].len() >= CACHED_COUNT_MAX {
-            (self.version, self.cached) = (version, Default::default());
+            self.version = version;
+            self.cached = Default::default();
         }
         if let Some(audience) = self.cached[kind as usize].get(name) {
             return Rc::clone(audience);
@@ -461,12 +462,17 @@ impl Router {
 
     /// Returns true when a congestion has ended, so that waiting publishers may continue.
     pub fn poll_decongested(&mut self) -> bool {
-        let is_relieved = self
-            .congested_core
-            .take_if(|core| self.outboxes[*core].work() <= self.limits.work)
-            .is_some();
-        self.congestion += u64::from(is_relieved);
-        is_relieved
+        let has_ended = self.has_congestion_ended();
+        if has_ended {
+            self.congested_core = None;
+            self.congestion += 1;
+        }
+        has_ended
+    }
+
+    #[inline]
+    fn has_congestion_ended(&self) -> bool {
+        self.congested_core.is_some_and(|core| self.outboxes[core].work() <= self.limits.work)
     }
 
     /// Returns true if there is something to send, or if waiting publishers may continue.
@@ -475,9 +481,7 @@ impl Router {
         self.has_mail
             || !self.messages.is_empty()
             || self.changed.has_any(now)
-            || self
-                .congested_core
-                .is_some_and(|core| self.outboxes[core].work() <= self.limits.work)
+            || self.has_congestion_ended()
     }
 
     /// Collects the keys that have changed or expired on this core.
@@ -506,15 +510,12 @@ impl Router {
             if written.is_empty() && now.at < *due_at {
                 continue;
             }
-            (position.number, *due_at) = (position.number + 1, now.at + HEARTBEAT);
+            position.number += 1;
+            *due_at = now.at + HEARTBEAT;
             let [core, core_count] = [self.core, self.outboxes.len()]
                 .map(|it| u32::try_from(it).expect("the core count fits into u32"));
-            let head = ChangesHead {
-                position: *position,
-                core,
-                core_count,
-                wall_ms: now.wall.as_millis(),
-            };
+            let wall_ms = now.wall.as_millis();
+            let head = ChangesHead { position: *position, core, core_count, wall_ms };
             self.changes.push((*node, PeerMessage::Changes(head, written.clone())));
         }
     }
@@ -525,13 +526,13 @@ impl Router {
         if !std::mem::take(&mut self.has_mail) {
             return;
         }
-        for (core, outbox) in
-            self.outboxes.iter_mut().enumerate().filter(|(_, it)| !it.next.is_empty())
-        {
+        let outboxes = self.outboxes.iter_mut().enumerate();
+        for (core, outbox) in outboxes.filter(|(_, outbox)| !outbox.next.is_empty()) {
             let mut delivery = std::mem::take(&mut outbox.next);
             delivery.charge = Some(Charge::new(&outbox.backlog, &delivery));
             if let Some(rejected) = post(core, delivery) {
-                (outbox.next, self.has_mail) = (Delivery { charge: None, ..rejected }, true);
+                outbox.next = Delivery { charge: None, ..rejected };
+                self.has_mail = true;
             }
         }
     }
@@ -549,7 +550,8 @@ impl Router {
             self.link_reserves.remove(&node);
             return true;
         }
-        let (reserve, all) = (self.link_reserves.entry(node).or_default(), std::mem::take(entries));
+        let reserve = self.link_reserves.entry(node).or_default();
+        let all = std::mem::take(entries);
         for entry in Entry::all(&all) {
             if let Entry::Message { kind, channel, payload } = entry
                 && reserve.admit((kind, channel), payload.len(), self.limits.reserve_bytes)

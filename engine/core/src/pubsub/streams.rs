@@ -2,8 +2,8 @@
 //! client-side caches are flushed.
 //!
 //! Each core of each peer sends a numbered series of batches, and an empty batch at least every
-//! [`HEARTBEAT`]. A *lapse* is a batch that does not follow its predecessor, or a core without a
-//! recent batch. A batch is dated by its send time, so a slow link also causes a lapse.
+//! [`HEARTBEAT`]. A gap is a batch that does not follow its predecessor, or a core without
+//! a recent batch. A batch is dated by its send time, so a slow link also causes a gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -15,8 +15,8 @@ use gridkv_cluster::{NodeId, WallTime};
 pub const HEARTBEAT: Duration = Duration::from_millis(200);
 /// Maximum time for which the changes of a core may be unknown.
 pub const SILENCE_MAX: Duration = Duration::from_millis(1_500);
-/// Interval between lapses while a peer stays unreachable. Values read in the meantime may have
-/// come from that peer.
+/// Interval between reported gaps while a peer stays unreachable. Values read in the meantime may
+/// have come from that peer.
 const LAPSE_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
@@ -35,11 +35,8 @@ impl Peer {
     fn is_overdue(&self, now: WallTime) -> bool {
         let missing_since =
             (self.cores.len() < self.core_count as usize).then_some(self.watched_since);
-        self.cores
-            .values()
-            .map(|(_, at)| *at)
-            .chain(missing_since)
-            .any(|at| is_apart(at, now, SILENCE_MAX))
+        let known_until = self.cores.values().map(|(_, at)| *at);
+        known_until.chain(missing_since).any(|at| is_apart(at, now, SILENCE_MAX))
     }
 }
 

@@ -302,12 +302,8 @@ impl<C: Copy> Subscriptions<C> {
     /// Returns the sorted names of a client's subscriptions of one kind.
     #[must_use]
     pub fn names(&self, client: u64, kind: TopicKind) -> Vec<Vec<u8>> {
-        self.subscribers
-            .get(&client)
-            .iter()
-            .flat_map(|it| &it.names[kind as usize])
-            .cloned()
-            .collect()
+        let subscriber = self.subscribers.get(&client);
+        subscriber.iter().flat_map(|it| &it.names[kind as usize]).cloned().collect()
     }
 
     /// Returns true if `is_allowed` accepts every subscription of a client.
@@ -396,10 +392,9 @@ impl<C: Copy> Subscriber<C> {
         }
         let mut steps_left = MESSAGE_WORK_MAX + free_steps;
         let compared = self.names[TopicKind::Pattern as usize].iter().try_for_each(|pattern| {
-            matches.extend(
-                glob::matches_within(pattern, channel, &mut steps_left)?
-                    .then_some(Some(&pattern[..])),
-            );
+            if glob::matches_within(pattern, channel, &mut steps_left)? {
+                matches.push(Some(&pattern[..]));
+            }
             Some(())
         });
         let charged =
@@ -407,11 +402,8 @@ impl<C: Copy> Subscriber<C> {
         self.work += charged;
         totals.into_iter().for_each(|totals| totals.work += charged);
         let matches = compared.filter(|()| self.work <= WORK_MAX).map(|()| matches);
-        Recipient {
-            connection: self.connection,
-            matches,
-            steps: MESSAGE_WORK_MAX + free_steps - steps_left,
-        }
+        let steps = MESSAGE_WORK_MAX + free_steps - steps_left;
+        Recipient { connection: self.connection, matches, steps }
     }
 }
 
@@ -425,10 +417,7 @@ mod tests {
         let totals = UserTotals { pattern_count: 0, work: USER_WORK_MAX + 1 };
         subscriptions.users.insert("a".to_owned(), totals);
         subscriptions.renew_budgets(Instant::ZERO + WORK_INTERVAL / 2);
-        assert!(
-            subscriptions.users["a"].check().is_err(),
-            "reconnecting does not renew the budget"
-        );
+        assert!(subscriptions.users["a"].check().is_err(), "the budget outlives a reconnect");
         subscriptions.renew_budgets(Instant::ZERO + WORK_INTERVAL);
         assert!(subscriptions.users.is_empty());
     }

@@ -16,6 +16,9 @@ use super::streams::{SILENCE_MAX, Streams};
 use super::tracking::{Mode, Options, Trackers};
 use super::{Entry, PeerMessage, Topic, TopicKind};
 use crate::account::WorkBudget;
+use crate::clock::ManualClock;
+
+const CHANGES: Topic = Topic { kind: TopicKind::Changes, name: Vec::new() };
 
 fn channel(number: u8) -> Topic {
     Topic { kind: TopicKind::Channel, name: vec![number] }
@@ -29,11 +32,8 @@ struct Node {
 
 impl Node {
     fn new(seed: u64) -> Self {
-        Self {
-            directory: Directory::of_cluster(),
-            announcer: Announcer::new(seed),
-            subscribed: BTreeSet::new(),
-        }
+        let announcer = Announcer::new(seed);
+        Self { directory: Directory::of_cluster(), announcer, subscribed: BTreeSet::new() }
     }
 
     fn toggle(&mut self, number: u8) {
@@ -95,11 +95,8 @@ fn interests_arrive_despite_losses_and_restarts() {
         }
         for (node, peer) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
             assert_eq!(peer.peer_subscriptions(), node.subscribed, "seed {seed}");
-            assert_eq!(
-                node.directory.confirmed_version(),
-                node.directory.interest_version(),
-                "seed {seed}"
-            );
+            let confirmed = node.directory.confirmed_version();
+            assert_eq!(confirmed, node.directory.interest_version(), "seed {seed}");
         }
     }
 }
@@ -108,11 +105,10 @@ fn interests_arrive_despite_losses_and_restarts() {
 fn subscription_waits_only_for_reachable_peers() {
     let (mut node, alive) = (Node::new(1), BTreeSet::from([NodeId(2)]));
     node.toggle(0);
-    assert!(
-        !node.announcer.run_iteration(Instant::ZERO, &node.directory, Some(&alive), |_, _| true)
-    );
+    let Node { directory, mut announcer, .. } = node;
+    assert!(!announcer.run_iteration(Instant::ZERO, &directory, Some(&alive), |_, _| true));
     let later = Instant::ZERO + Duration::from_secs(1);
-    assert!(node.announcer.run_iteration(later, &node.directory, Some(&alive), |_, _| false));
+    assert!(announcer.run_iteration(later, &directory, Some(&alive), |_, _| false));
 }
 
 /// The peer has more topics than fit into one update.
@@ -120,19 +116,12 @@ fn subscription_waits_only_for_reachable_peers() {
 fn unknown_peer_gets_every_message() {
     let (mut node, mut peer, now) = (Node::new(1), Node::new(2), Instant::ZERO);
     for number in 0..8 {
-        peer.directory.add(
-            &Topic { kind: TopicKind::Shard, name: vec![number; 60_000] },
-            Subscriber::Client(0),
-        );
+        let topic = Topic { kind: TopicKind::Shard, name: vec![number; 60_000] };
+        peer.directory.add(&topic, Subscriber::Client(0));
     }
     let members = |id| BTreeSet::from([NodeId(id)]);
-    let early = node.announcer.on_interest(
-        now,
-        &node.directory,
-        NodeId(2),
-        Position { series: 1, number: 1 },
-        Vec::new(),
-    );
+    let first = Position { series: 1, number: 1 };
+    let early = node.announcer.on_interest(now, &node.directory, NodeId(2), first, Vec::new());
     assert_eq!(early, None, "a node confirms nothing to a peer that it does not send to");
     node.announcer.run_iteration(now, &node.directory, Some(&members(2)), |_, _| true);
     for _ in 0..2 {
@@ -155,16 +144,12 @@ fn unknown_peer_gets_every_message() {
 fn messages_wait_until_the_node_joins() {
     let directory = Arc::new(Directory::of_cluster());
     let changed = Rc::new(ChangedKeys::new(Arc::clone(&directory)));
-    let effort = WorkBudget::new(Rc::new(crate::clock::ManualClock::default()));
-    let mut router = Router::new(0, &[Arc::default()], changed, effort, 1);
+    let budget = WorkBudget::new(Rc::new(ManualClock::default()));
+    let mut router = Router::new(0, &[Arc::default()], changed, budget, 1);
     router.publish(&mut Publisher::default(), TopicKind::Channel, b"c", b"1");
     assert_eq!(router.poll_peer(), None);
-    Announcer::new(1).run_iteration(
-        Instant::ZERO,
-        &directory,
-        Some(&BTreeSet::from([NodeId(2)])),
-        |_, _| true,
-    );
+    let members = BTreeSet::from([NodeId(2)]);
+    Announcer::new(1).run_iteration(Instant::ZERO, &directory, Some(&members), |_, _| true);
     router.publish(&mut Publisher::default(), TopicKind::Channel, b"c", b"2");
     let Some((NodeId(2), PeerMessage::Messages(entries))) = router.poll_peer() else {
         panic!("nothing is sent")
@@ -182,8 +167,9 @@ fn gaps_silence_and_delay_are_lapses() {
         core_count: 2,
         wall_ms: at.as_millis(),
     };
-    let (mut streams, alive, late) =
-        (Streams::default(), BTreeSet::from([peer]), start + SILENCE_MAX);
+    let mut streams = Streams::default();
+    let alive = BTreeSet::from([peer]);
+    let late = start + SILENCE_MAX;
     assert!(streams.on_batch(start, peer, head(0, 1, start)), "what came before is unknown");
     assert!(!streams.on_batch(start, peer, head(0, 2, start)));
     assert!(streams.on_batch(start, peer, head(0, 4, start)), "one is missing");
@@ -203,11 +189,8 @@ fn trackers_are_notified_once_per_read() {
     let mut trackers = Trackers::new(1);
     trackers.insert(1, Options::default(), ());
     trackers.insert(2, Options { skips_own_writes: true, ..Options::default() }, ());
-    trackers.insert(
-        3,
-        Options { mode: Mode::Broadcast, prefixes: [b"b".to_vec()].into(), ..Options::default() },
-        (),
-    );
+    let prefixes = BTreeSet::from([b"b".to_vec()]);
+    trackers.insert(3, Options { mode: Mode::Broadcast, prefixes, ..Options::default() }, ());
     [1, 2].into_iter().for_each(|client| trackers.on_read(client, b"a"));
     let mut notified = |key: &[u8], writer| {
         let (mut entries, mut notified) = (Vec::new(), Vec::new());
@@ -215,14 +198,12 @@ fn trackers_are_notified_once_per_read() {
         trackers.invalidate(&entries, |client, _, _| notified.push(client));
         notified
     };
-    assert_eq!(
-        [notified(b"a", 2), notified(b"a", 0), notified(b"a", 0)],
-        [vec![1], vec![2], vec![]]
-    );
-    assert_eq!(
-        [notified(b"b1", 0), notified(b"b1", 3), notified(b"c", 0)],
-        [vec![3], vec![3], vec![]]
-    );
+    assert_eq!(notified(b"a", 2), [1]);
+    assert_eq!(notified(b"a", 0), [2]);
+    assert!(notified(b"a", 0).is_empty());
+    assert_eq!(notified(b"b1", 0), [3]);
+    assert_eq!(notified(b"b1", 3), [3]);
+    assert!(notified(b"c", 0).is_empty());
 }
 
 /// Creates the router of the first of two cores. The second core has a subscriber to `topic`.
@@ -230,13 +211,8 @@ fn router(topic: &Topic) -> Router {
     let directory = Arc::new(Directory::default());
     directory.add(topic, Subscriber::Client(1));
     let changed = Rc::new(ChangedKeys::new(directory));
-    Router::new(
-        0,
-        &[Arc::default(), Arc::default()],
-        changed,
-        WorkBudget::new(Rc::new(crate::clock::ManualClock::default())),
-        1,
-    )
+    let budget = WorkBudget::new(Rc::new(ManualClock::default()));
+    Router::new(0, &[Arc::default(), Arc::default()], changed, budget, 1)
 }
 
 fn posted(router: &mut Router) -> Vec<Delivery> {
@@ -253,9 +229,7 @@ fn posted(router: &mut Router) -> Vec<Delivery> {
 fn congestion_delays_and_drops_only_heavy_traffic() {
     let mut router = router(&channel(0));
     router.directory().add(&channel(1), Subscriber::Client(1));
-    router
-        .directory()
-        .add(&Topic { kind: TopicKind::Changes, name: Vec::new() }, Subscriber::Client(1));
+    router.directory().add(&CHANGES, Subscriber::Client(1));
     router.limits =
         Limits { work: 10_000, publisher_work: 1_000, bytes: 100_000, reserve_bytes: 8_000 };
     let (mut heavy, mut light, payload) = (Publisher::default(), Publisher::default(), [0; 10_000]);
@@ -263,9 +237,8 @@ fn congestion_delays_and_drops_only_heavy_traffic() {
     assert!(!router.is_congested());
     assert_eq!(router.publish(&mut heavy, TopicKind::Channel, &[0], &payload), 1);
     router.publish(&mut light, TopicKind::Channel, &[1], b"m");
-    assert!(
-        router.must_wait(heavy, Intent::MayPublish) && !router.must_wait(light, Intent::Publishes)
-    );
+    assert!(router.must_wait(heavy, Intent::MayPublish));
+    assert!(!router.must_wait(light, Intent::Publishes));
     let first = posted(&mut router);
     assert!(!router.poll_decongested() && first[0].lost.is_empty());
     (0..12).for_each(|_| _ = router.publish(&mut heavy, TopicKind::Channel, &[0], &payload));
@@ -294,13 +267,12 @@ fn congested_link_keeps_quiet_channels() {
 
 #[test]
 fn value_that_was_read_is_invalidated_at_expiry() {
-    let mut router = router(&Topic { kind: TopicKind::Changes, name: Vec::new() });
+    let mut router = router(&CHANGES);
     let at = WallTime::from_millis;
     [20, 10, 30].into_iter().for_each(|millis| router.changed().expire_at(b"k", at(millis)));
     assert!(!router.has_work(at(9)) && router.has_work(at(10)));
     router.collect(Now::new(Instant::ZERO, at(10)));
-    assert!(
-        Entry::all(&posted(&mut router)[0].changes).eq([Entry::Changed { key: b"k", writer: 0 }])
-    );
+    let deliveries = posted(&mut router);
+    assert!(Entry::all(&deliveries[0].changes).eq([Entry::Changed { key: b"k", writer: 0 }]));
     assert!(!router.has_work(at(30)));
 }

@@ -119,28 +119,29 @@ impl<C> Trackers<C> {
         mut notify: impl FnMut(u64, &(Options, C), Option<&[&[u8]]>),
     ) {
         if Entry::all(entries).any(|entry| entry == Entry::Flushed) {
-            return self
-                .flush()
-                .into_iter()
-                .for_each(|client| notify(client, &self.clients[&client], None));
+            for client in self.flush() {
+                notify(client, &self.clients[&client], None);
+            }
+            return;
         }
         let mut changed = Vec::new();
         for entry in Entry::all(entries) {
             let Entry::Changed { key, writer } = entry else { continue };
             let hash = xxh3_64_with_seed(key, self.seed);
             // A client that is not notified of its own write may keep caching the key.
-            let is_suppressed = |client| {
-                client == writer
-                    && self.clients.get(&client).is_some_and(|it| it.0.skips_own_writes)
+            let is_notified = |&(_, client): &(u64, u64)| {
+                client != writer
+                    || self
+                        .clients
+                        .get(&client)
+                        .is_none_or(|(options, _)| !options.skips_own_writes)
             };
-            for (_, client) in
-                self.reads.extract_if((hash, 0)..=(hash, u64::MAX), |it| !is_suppressed(it.1))
-            {
-                self.clients
-                    .get(&client)
-                    .filter(|tracker| tracker.0.mode != Mode::Broadcast)
-                    .into_iter()
-                    .for_each(|tracker| notify(client, tracker, Some(&[key])));
+            for (_, client) in self.reads.extract_if((hash, 0)..=(hash, u64::MAX), is_notified) {
+                if let Some(tracker @ (options, _)) = self.clients.get(&client)
+                    && options.mode != Mode::Broadcast
+                {
+                    notify(client, tracker, Some(&[key]));
+                }
             }
             changed.extend((!self.prefixes.is_empty()).then_some((key, writer)));
         }
@@ -150,14 +151,12 @@ impl<C> Trackers<C> {
             let from = &changed[changed.partition_point(|(key, _)| *key < &prefix[..])..];
             let matching = &from[..from.partition_point(|(key, _)| key.starts_with(prefix))];
             for client in clients.iter().take_while(|_| !matching.is_empty()) {
-                let tracker = &self.clients[client];
+                let tracker @ (options, _) = &self.clients[client];
+                let notified = matching
+                    .iter()
+                    .filter(|(_, writer)| writer != client || !options.skips_own_writes);
                 keys.clear();
-                keys.extend(
-                    matching
-                        .iter()
-                        .filter(|it| it.1 != *client || !tracker.0.skips_own_writes)
-                        .map(|it| it.0),
-                );
+                keys.extend(notified.map(|(key, _)| *key));
                 keys.dedup();
                 if !keys.is_empty() {
                     notify(*client, tracker, Some(&keys));

@@ -15,8 +15,14 @@ use gridkv_cluster::hash::{Edit, Field, Fields};
 use smallvec::SmallVec;
 
 use super::packed::Packing;
-use super::{ChecksumReader, Dialect, Value, invalid};
+use super::{ChecksumReader, Dialect, TYPE_HASH, Value, invalid};
 use crate::shard::parse_integer;
+
+const TYPE_ZIPLIST: u8 = 13;
+const TYPE_LISTPACK: u8 = 16;
+const TYPE_LISTPACK_EX_PRE_GA: u8 = 23;
+const TYPE_METADATA: u8 = 24;
+const TYPE_LISTPACK_EX: u8 = 25;
 
 /// The type name reported for a hash that is skipped because of its size.
 pub(super) const TOO_LONG: &str = "hash that is too long";
@@ -25,23 +31,25 @@ pub(super) const TOO_LONG: &str = "hash that is too long";
 type OwnedField = (Vec<u8>, Vec<u8>, Option<u64>);
 
 impl<R: BufRead> ChecksumReader<R> {
-    /// Reads a hash of this type.
     pub(super) fn hash(&mut self, kind: u8) -> io::Result<Value> {
-        let first_expiry = if kind >= 24 { Some(u64::from_le_bytes(self.array()?)) } else { None };
+        let first_expiry =
+            if kind >= TYPE_METADATA { Some(u64::from_le_bytes(self.array()?)) } else { None };
         let fields = match kind {
-            13 => self.packed_fields(Packing::Ziplist, 2)?,
-            16 => self.packed_fields(Packing::Listpack, 2)?,
-            23 | 25 => self.packed_fields(Packing::Listpack, 3)?,
+            TYPE_ZIPLIST => self.packed_fields(Packing::Ziplist, 2)?,
+            TYPE_LISTPACK => self.packed_fields(Packing::Listpack, 2)?,
+            TYPE_LISTPACK_EX_PRE_GA | TYPE_LISTPACK_EX => {
+                self.packed_fields(Packing::Listpack, 3)?
+            }
             _ => self.listed_fields(kind, first_expiry)?,
         };
         let expiries = std::mem::take(&mut self.field_expiries);
         let Some(mut fields) = fields else { return Ok(Value::Other(TOO_LONG)) };
-        for (field, time) in fields.iter_mut().zip(expiries.as_chunks().0) {
-            field.2 = decode_expiry(*time);
+        for ((.., expires_at), time) in fields.iter_mut().zip(expiries.as_chunks().0) {
+            *expires_at = decode_expiry(*time);
         }
         let mut edits: SmallVec<[_; 4]> = SmallVec::with_capacity(fields.len());
         for (name, value, at) in &fields {
-            let expires_at = at.map(|at| WallTime::from_millis(at.min(WallTime::MAX.as_millis())));
+            let expires_at = at.map(WallTime::from_millis);
             edits.push(Edit::Set(Field { name, value, expires_at }));
         }
         Edit::normalize(&mut edits);
@@ -68,32 +76,29 @@ impl<R: BufRead> ChecksumReader<R> {
         let (count, mut bytes) = (self.len()?, 0);
         let mut fields = (count <= self.field_count_max()).then(Vec::new);
         for _ in 0..count {
-            let leading_expiry =
-                if kind != 4 && self.dialect == Dialect::Redis { self.len()? } else { 0 };
-            let leading_expiry = (leading_expiry > 0).then(|| {
-                first_expiry
-                    .map_or(leading_expiry, |first| first.saturating_add(leading_expiry - 1))
-            });
-            let (name, value) = if fields.is_some() {
-                (self.string()?, self.string()?)
-            } else {
-                self.skip_strings(2).map(|()| Default::default())?
-            };
-            let trailing_expiry = if kind != 4 && self.dialect == Dialect::Valkey {
-                decode_expiry(self.array()?)
-            } else {
-                None
-            };
+            let mut expires_at = None;
+            if kind != TYPE_HASH
+                && self.dialect == Dialect::Redis
+                && let time @ 1.. = self.len()?
+            {
+                expires_at =
+                    Some(first_expiry.map_or(time, |first| first.saturating_add(time - 1)));
+            }
+            let (name, value) = (self.string()?, self.string()?);
+            if kind != TYPE_HASH && self.dialect == Dialect::Valkey {
+                expires_at = decode_expiry(self.array()?);
+            }
             // Compressed strings can expand to many times their input size.
             bytes += (name.len() + value.len() + 3) as u64;
             fields.take_if(|_| bytes > self.string_bytes_max);
             if let Some(fields) = &mut fields {
-                fields.push((name, value, leading_expiry.or(trailing_expiry)));
+                fields.push((name, value, expires_at));
             }
         }
         Ok(fields)
     }
 
+    /// Reads a packed hash of `stride` elements per field. Returns `None` if it has too many.
     fn packed_fields(
         &mut self,
         packing: Packing,

@@ -48,6 +48,17 @@ const TYPE_HASH: u8 = 4;
 const TYPE_EXPIRING_HASH: u8 = 22;
 /// Module metadata for the next key in Redis; an unfinished slot import in Valkey.
 const OPCODE_METADATA: u8 = 0xf3;
+const OPCODE_SLOT_INFO: u8 = 0xf4;
+const OPCODE_FUNCTION: u8 = 0xf5;
+const OPCODE_MODULE_AUX: u8 = 0xf7;
+const OPCODE_IDLE: u8 = 0xf8;
+const OPCODE_FREQ: u8 = 0xf9;
+const OPCODE_AUX: u8 = 0xfa;
+const OPCODE_RESIZE_DB: u8 = 0xfb;
+const OPCODE_EXPIRY_MS: u8 = 0xfc;
+const OPCODE_EXPIRY: u8 = 0xfd;
+const OPCODE_SELECT_DB: u8 = 0xfe;
+const OPCODE_EOF: u8 = 0xff;
 /// An auxiliary field with the field expiries of the next hash, 8 bytes per field. The RDB version
 /// that all servers can load has no other place for them.
 const FIELD_EXPIRIES: &[u8] = b"gridkv-field-expiries";
@@ -133,14 +144,13 @@ impl<R: BufRead> Entries<R> {
     pub fn new(input: R) -> io::Result<Self> {
         let mut input = ChecksumReader::new(input, Dialect::Redis);
         let head: [u8; 9] = input.array()?;
-        let digits = match &head {
-            [b'R', b'E', b'D', b'I', b'S', digits @ ..] => &digits[..],
-            [b'V', b'A', b'L', b'K', b'E', b'Y', digits @ ..] => &digits[..],
+        let (dialect, digits) = match (head.strip_prefix(b"REDIS"), head.strip_prefix(b"VALKEY")) {
+            (Some(digits), _) => (Dialect::Redis, digits),
+            (_, Some(digits)) => (Dialect::Valkey, digits),
             _ => return Err(invalid("not a Redis or Valkey dump file (dump.rdb)")),
         };
         let version = std::str::from_utf8(digits).ok().and_then(|it| it.parse::<u16>().ok());
         let version = version.ok_or_else(|| invalid("the dump version is not a number"))?;
-        let dialect = if digits.len() == 4 { Dialect::Redis } else { Dialect::Valkey };
         if Dialect::of(version) != dialect {
             return Err(invalid(format!("{dialect:?} has no dump version {version}")));
         }
@@ -161,7 +171,6 @@ impl<R: BufRead> Entries<R> {
         self.input.input
     }
 
-    /// Reads and verifies the checksum.
     fn verify_checksum(&mut self) -> io::Result<()> {
         if self.version < CHECKSUM_VERSION_MIN {
             return Ok(());
@@ -177,37 +186,29 @@ impl<R: BufRead> Entries<R> {
         let mut expires_at = None;
         loop {
             match self.input.byte()? {
-                // Auxiliary fields.
-                0xfa => {
-                    if let (FIELD_EXPIRIES, times) =
-                        (&self.input.string()?[..], self.input.string()?)
-                    {
-                        self.input.field_expiries = times;
+                OPCODE_AUX => {
+                    let (name, value) = (self.input.string()?, self.input.string()?);
+                    if name == FIELD_EXPIRIES {
+                        self.input.field_expiries = value;
                     }
                 }
-                0xf5 => {
-                    let source = self.input.string()?;
-                    self.libraries.push(library_name(&source));
-                }
-                0xfe => self.database = self.input.len()?,
-                0xfb => self.input.skip_lens(2)?,
-                0xf4 => self.input.skip_lens(3)?,
-                0xfd => {
+                OPCODE_FUNCTION => self.libraries.push(library_name(&self.input.string()?)),
+                OPCODE_SELECT_DB => self.database = self.input.len()?,
+                OPCODE_RESIZE_DB => self.input.skip_lens(2)?,
+                OPCODE_SLOT_INFO => self.input.skip_lens(3)?,
+                OPCODE_EXPIRY => {
                     expires_at = Some(u64::from(u32::from_le_bytes(self.input.array()?)) * 1_000);
                 }
-                0xfc => expires_at = Some(u64::from_le_bytes(self.input.array()?)),
-                0xf8 => self.input.skip_lens(1)?,
-                0xf9 => self.input.skip::<1>()?,
-                0xf7 => {
+                OPCODE_EXPIRY_MS => expires_at = Some(u64::from_le_bytes(self.input.array()?)),
+                OPCODE_IDLE => self.input.skip_lens(1)?,
+                OPCODE_FREQ => self.input.skip::<1>()?,
+                OPCODE_MODULE_AUX => {
                     // The module ID, then the load phase of its data.
                     self.input.skip_lens(3)?;
                     self.input.skip_module()?;
                 }
                 OPCODE_METADATA => self.input.skip_metadata()?,
-                0xff => {
-                    self.verify_checksum()?;
-                    return Ok(None);
-                }
+                OPCODE_EOF => return self.verify_checksum().map(|()| None),
                 // Its length is unknown, so nothing after it can be read.
                 kind if self.input.dialect.type_name(kind).is_none() => {
                     let version = self.version;
@@ -253,7 +254,7 @@ pub(crate) fn library_name(source: &[u8]) -> String {
     name.unwrap_or("?").to_owned()
 }
 
-/// A reader that counts the bytes read and computes their checksum.
+/// Decodes the primitives of the format, and tracks the offset and checksum of the bytes read.
 struct ChecksumReader<R> {
     input: R,
     dialect: Dialect,
@@ -266,18 +267,17 @@ struct ChecksumReader<R> {
 
 impl<R> fmt::Debug for ChecksumReader<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ChecksumReader").field("at", &self.at).finish_non_exhaustive()
+        f.debug_struct("Decoder").field("offset", &self.at).finish_non_exhaustive()
     }
 }
 
 impl<R: BufRead> ChecksumReader<R> {
     fn new(input: R, dialect: Dialect) -> Self {
-        let checksum = CHECKSUM.digest();
         Self {
             input,
             dialect,
             at: 0,
-            checksum,
+            checksum: CHECKSUM.digest(),
             string_bytes_max: STRING_BYTES_MAX,
             field_expiries: Vec::new(),
         }
@@ -292,11 +292,10 @@ impl<R: BufRead> ChecksumReader<R> {
     }
 
     fn check_len(&self, len: u64) -> io::Result<()> {
-        let is_short = len <= self.string_bytes_max;
-        let too_long = || {
-            io::Error::new(ErrorKind::FileTooLarge, format!("a string of {len} bytes is too long"))
-        };
-        is_short.then_some(()).ok_or_else(too_long)
+        if len <= self.string_bytes_max {
+            return Ok(());
+        }
+        Err(io::Error::new(ErrorKind::FileTooLarge, format!("a string of {len} bytes is too long")))
     }
 
     fn byte(&mut self) -> io::Result<u8> {
@@ -412,30 +411,26 @@ pub fn dump(value_type: ValueType, value: &[u8], now: WallTime) -> Vec<u8> {
 }
 
 /// The reason why a payload cannot be restored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotRestored {
     /// The payload is truncated or its checksum is wrong.
+    #[error("DUMP payload version or checksum are wrong")]
     Damaged,
     /// The checksum is correct, but the bytes are not a valid value.
+    #[error("Bad data format")]
     Malformed,
     /// The value exceeds the size limit.
+    #[error("string exceeds maximum allowed size (max_value)")]
     TooLong,
     /// A value of an unsupported type, identified by its name: `list`, `set`, ...
+    #[error("Bad data format: unsupported type {0}; GridKV stores strings and hashes")]
     Other(&'static str),
 }
 
-/// Decodes a `DUMP` payload whose value may have at most `bytes_max` bytes.
-///
-/// # Errors
-///
-/// Fails if the payload does not contain a valid string or hash.
+/// Decodes a `DUMP` payload, which must be a string or hash of at most `bytes_max` bytes.
 pub fn restore(payload: &[u8], bytes_max: usize) -> Result<(ValueType, Vec<u8>), NotRestored> {
-    let Some((body, checksum)) = payload.split_last_chunk::<8>() else {
-        return Err(NotRestored::Damaged);
-    };
-    let Some((mut value, version)) = body.split_last_chunk::<2>() else {
-        return Err(NotRestored::Damaged);
-    };
+    let (body, checksum) = payload.split_last_chunk::<8>().ok_or(NotRestored::Damaged)?;
+    let (mut value, version) = body.split_last_chunk::<2>().ok_or(NotRestored::Damaged)?;
     let dialect = Dialect::of(u16::from_le_bytes(*version));
     if u64::from_le_bytes(*checksum) != CHECKSUM.checksum(body) {
         return Err(NotRestored::Damaged);
@@ -528,14 +523,13 @@ mod tests {
         file
     }
 
+    /// Returns each key, followed by whether its value is a string.
     fn keys(file: &[u8]) -> Result<Vec<String>, String> {
-        let entries = Entries::new(file).map_err(|error| error.to_string())?;
-        let key = |entry: io::Result<Entry>| {
-            entry.map_err(|error| error.to_string()).map(|it| {
-                format!("{} {:?}", it.key.escape_ascii(), matches!(it.value, Value::String(_)))
-            })
+        let entries: io::Result<Vec<Entry>> = Entries::new(file).and_then(Iterator::collect);
+        let describe = |Entry { key, value, .. }| {
+            format!("{} {}", key.escape_ascii(), matches!(value, Value::String(_)))
         };
-        entries.map(key).collect()
+        Ok(entries.map_err(|error| error.to_string())?.into_iter().map(describe).collect())
     }
 
     /// Type 22 and opcode 243 have a different layout in each dialect.
@@ -576,11 +570,8 @@ mod tests {
     #[test]
     fn runs_and_copies_are_unpacked() {
         // One literal byte, then a back-reference that repeats it eight times.
-        assert_eq!(decompress_lzf(&[0, b'a', 0xc0, 0], 9).as_deref(), Some(&b"aaaaaaaaa"[..]));
-        assert_eq!(
-            decompress_lzf(&[1, b'a', b'b', 0x40, 1, 0, b'c'], 7).as_deref(),
-            Some(&b"abababc"[..])
-        );
+        assert_eq!(decompress_lzf(&[0, b'a', 0xc0, 0], 9).unwrap(), b"aaaaaaaaa");
+        assert_eq!(decompress_lzf(&[1, b'a', b'b', 0x40, 1, 0, b'c'], 7).unwrap(), b"abababc");
         for damaged in [&[5, b'a'][..], &[0x20, 0], &[0, b'a', 0xe0], &[0, b'a', 0xc0, 9]] {
             assert_eq!(decompress_lzf(damaged, 9), None, "{damaged:?}");
         }

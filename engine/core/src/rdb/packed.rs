@@ -51,6 +51,8 @@ fn string(rest: &mut &[u8], len: impl FnOnce(&mut &[u8]) -> Option<u32>) -> Opti
     Some(take(rest, len as usize)?.to_vec())
 }
 
+/// Reads one element. Its tag selects, in this order: a 7-bit integer, a string with a 6-bit
+/// length, a 13-bit integer, a string with a 12-bit or 32-bit length, or a wider integer.
 fn listpack_element(rest: &mut &[u8]) -> Option<Vec<u8>> {
     let initial_len = rest.len();
     let element = match byte(rest)? {
@@ -71,6 +73,8 @@ fn listpack_element(rest: &mut &[u8]) -> Option<Vec<u8>> {
     Some(element)
 }
 
+/// Reads one element. Its tag selects, in this order: a string with a 6-bit, 14-bit or 32-bit
+/// length, an integer of a fixed width, or an immediate integer from 0 to 12.
 fn ziplist_element(rest: &mut &[u8]) -> Option<Vec<u8>> {
     // Skip the length of the previous element.
     if byte(rest)? == 0xfe {

@@ -5,7 +5,10 @@ use crc::{Digest, Table};
 use gridkv_cluster::hash::{Field, Fields};
 use gridkv_cluster::{ValueType, WallTime};
 
-use super::{CHECKSUM, FIELD_EXPIRIES, TYPE_HASH, TYPE_STRING};
+use super::{
+    CHECKSUM, FIELD_EXPIRIES, OPCODE_AUX, OPCODE_EOF, OPCODE_EXPIRY_MS, OPCODE_SELECT_DB,
+    TYPE_HASH, TYPE_STRING,
+};
 use crate::shard::Versioned;
 
 /// The file signature, with the version that all supported servers can load.
@@ -34,11 +37,10 @@ impl Writer {
     pub fn begin(&mut self, out: &mut Vec<u8>) {
         self.write(out, |out| {
             out.extend_from_slice(HEAD);
-            // Identify the writer and select database 0.
-            out.push(0xfa);
+            out.push(OPCODE_AUX);
             write_string(out, b"gridkv-version");
             write_string(out, env!("CARGO_PKG_VERSION").as_bytes());
-            out.extend([0xfe, 0]);
+            out.extend([OPCODE_SELECT_DB, 0]);
         });
     }
 
@@ -51,12 +53,12 @@ impl Writer {
         }
         self.write(out, |out| {
             if fields.next_expiry(now).is_some() {
-                out.push(0xfa);
+                out.push(OPCODE_AUX);
                 write_string(out, FIELD_EXPIRIES);
                 write_string(out, &fields.live(now).flat_map(expiry_of).collect::<Vec<_>>());
             }
             if let Some(at) = record.expires_at {
-                out.push(0xfc);
+                out.push(OPCODE_EXPIRY_MS);
                 out.extend(at.as_millis().to_le_bytes());
             }
             out.push(type_of(record.value_type));
@@ -67,7 +69,7 @@ impl Writer {
 
     /// Appends the end of the file.
     pub fn end(mut self, out: &mut Vec<u8>) {
-        self.write(out, |out| out.push(0xff));
+        self.write(out, |out| out.push(OPCODE_EOF));
         out.extend(self.checksum.finalize().to_le_bytes());
     }
 
@@ -103,7 +105,9 @@ pub(super) fn write_value(
     for field in fields.live(now) {
         write_string(out, field.name);
         write_string(out, field.value);
-        out.extend(has_expiries.then(|| expiry_of(field)).iter().flatten());
+        if has_expiries {
+            out.extend(expiry_of(field));
+        }
     }
 }
 

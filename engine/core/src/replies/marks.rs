@@ -1,4 +1,4 @@
-//! Marks the held replies in an output buffer, each with its hold.
+//! Marks the replies in an output buffer that must wait until a log position is durable.
 //!
 //! # Invariants
 //!

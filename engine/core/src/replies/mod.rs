@@ -1,8 +1,8 @@
 //! Keeps the replies of one connection in request order, regardless of which core serves them.
 //!
 //! ```text
-//!   output  | slot base | base + 1 | base + 2 | ...
-//!   ready   | waiting   | ready    | waiting  |
+//!   output  | first slot | second slot | third slot | ...
+//!   ready   | waiting    | ready       | waiting    |
 //! ```
 //!
 //! While no reply is outstanding, replies are written directly to the output. Once a request waits
@@ -10,7 +10,7 @@
 //! complete.
 //!
 //! A large reply is not appended to another. It stays in its slot until the output has been sent. A
-//! reply that was built in pieces is sent piece by piece. While a client does not read, later
+//! reply that was built in chunks is sent chunk by chunk. While a client does not read, later
 //! replies go into additional slots, so that a long output is never reallocated.
 //!
 //! A message for several subscribers is queued as a reference to a [`shared`] frame.
@@ -32,6 +32,7 @@ use self::shared::SharedFrame;
 use crate::commands::failure::Failure;
 use crate::error::Error;
 use crate::reply_to::ReplyPart;
+use crate::resp::reply::encode_error;
 use crate::resp::{Protocol, Reply};
 use crate::wait::{DurablePoint, HoldState};
 
@@ -60,9 +61,9 @@ const SLOT_BYTES: usize = 256 << 10;
 
 enum QueuedReply<B, H> {
     Ready(Vec<u8>, HoldMarks<H>),
-    /// The remaining pieces of a complete reply, and their total length.
+    /// The remaining chunks of a complete reply, and their total length.
     Pieces(VecDeque<Vec<u8>>, usize),
-    /// Like `Pieces`, for a reply that is still being produced.
+    /// Like `Chunks`, for a reply that is still being produced.
     Streamed(VecDeque<Vec<u8>>, usize, Gathering<B>),
     Waiting(Gathering<B>),
     /// A shared frame, and the number of its bytes already copied to the output.
@@ -137,11 +138,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     /// Prepares for a new reply. Call this before writing to the [`Replies::buffer`].
     #[inline]
     pub fn begin(&mut self) {
-        let current_len = match self.slots.back() {
-            None => self.output.len(),
-            Some(slot) => slot.len(),
-        };
-        if current_len >= SLOT_BYTES {
+        if self.slots.back().map_or(self.output.len(), QueuedReply::len) >= SLOT_BYTES {
             self.push(QueuedReply::Ready(Vec::new(), HoldMarks::default()));
         }
     }
@@ -231,11 +228,9 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
             ReplyPart::Count(counted) => waiting.counted += i64::from(counted),
             ReplyPart::Reply => waiting.bytes.extend_from_slice(bytes),
             ReplyPart::Wait => unreachable!("a part that must wait is never sent as a reply"),
+            ReplyPart::Failed if waiting.is_failed => {}
             ReplyPart::Failed => {
-                if !waiting.is_failed {
-                    waiting.bytes.clear();
-                    waiting.bytes.extend_from_slice(bytes);
-                }
+                waiting.bytes = bytes.to_vec();
                 waiting.is_failed = true;
             }
         }
@@ -249,7 +244,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         Some(complete)
     }
 
-    /// Completes a reply with a list of pieces.
+    /// Completes a reply with a list of chunks.
     pub fn deliver_pieces(&mut self, sequence: u64, pieces: Vec<Vec<u8>>) -> Complete<B> {
         let index = usize::try_from(sequence - self.base).expect("the slot index fits into usize");
         let (mut all, waiting) = match &mut self.slots[index] {
@@ -265,7 +260,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         complete
     }
 
-    /// Adds a piece to a reply that is still being produced.
+    /// Adds a chunk to a reply that is still being produced.
     pub fn stream(&mut self, sequence: u64, piece: Vec<u8>) {
         let index = usize::try_from(sequence - self.base).expect("the slot index fits into usize");
         if let QueuedReply::Waiting(waiting) = &self.slots[index] {
@@ -306,8 +301,8 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     /// is empty.
     fn flush(&mut self) {
         loop {
-            let (len, spare_bytes) =
-                (self.output.len(), self.output.capacity() - self.output.len());
+            let len = self.output.len();
+            let spare_bytes = self.output.capacity() - len;
             let must_stay = |bytes: &Vec<u8>| {
                 let would_move = len >= OUTPUT_BYTES_MOVED_MAX && bytes.len() > spare_bytes;
                 len > 0 && (bytes.len() > COPIED_BYTES_MAX || would_move)
@@ -386,8 +381,8 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         }
     }
 
-    /// Takes the output up to the first reply that is still held. Calls `on_released` for each run of
-    /// replies whose hold was released.
+    /// Takes the output up to the first reply that is still held. Calls `on_released` for each run
+    /// of replies whose hold was released.
     #[inline]
     pub fn take_output(
         &mut self,
@@ -408,12 +403,7 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
         if self.marks.is_empty() {
             return std::mem::take(&mut self.output);
         }
-        let lost = || {
-            let mut error = Vec::new();
-            let failure = Failure::Store(Error::NotDurable);
-            Reply::new(&mut error, Protocol::Resp2).error(failure);
-            error
-        };
+        let lost = || encode_error(Failure::Store(Error::NotDurable));
         let len = self.marks.settle(&mut self.output, hold_state, lost, on_released);
         if len == self.output.len() {
             return std::mem::take(&mut self.output);
@@ -437,16 +427,13 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
 
 impl<B> Gathering<B> {
     fn complete(&mut self) -> Vec<u8> {
-        let mut reply = std::mem::take(&mut self.bytes);
         if self.is_mute {
-            reply.clear();
-            return reply;
+            return Vec::new();
         }
         if self.is_failed {
-            let text = std::mem::take(&mut reply);
-            Reply::new(&mut reply, self.protocol).error(String::from_utf8_lossy(&text));
-            return reply;
+            return encode_error(String::from_utf8_lossy(&self.bytes));
         }
+        let mut reply = std::mem::take(&mut self.bytes);
         match self.gather {
             Gather::One | Gather::Value => {}
             Gather::Count => Reply::new(&mut reply, self.protocol).integer(self.counted),
@@ -462,20 +449,19 @@ mod tests {
 
     use super::*;
 
-    type Replies = super::Replies<u8, u8>;
+    type TestQueue = Replies<u8, u8>;
 
-    fn wait(replies: &mut Replies, gather: Gather, part_count: u32, is_mute: bool) -> u64 {
-        let context = 0;
-        replies.wait(gather, Protocol::Resp2, part_count, is_mute, context)
+    fn wait(replies: &mut TestQueue, gather: Gather, part_count: u32, is_mute: bool) -> u64 {
+        replies.wait(gather, Protocol::Resp2, part_count, is_mute, 0)
     }
 
-    fn output(replies: &mut Replies) -> String {
+    fn output(replies: &mut TestQueue) -> String {
         String::from_utf8(replies.take_output(|_| HoldState::Waiting, |_, _| {})).unwrap()
     }
 
     #[test]
     fn replies_are_sent_in_request_order() {
-        let mut replies = Replies::default();
+        let mut replies = TestQueue::default();
         replies.buffer().extend_from_slice(b"a");
         let first = wait(&mut replies, Gather::One, 1, false);
         replies.buffer().extend_from_slice(b"c");
@@ -492,7 +478,7 @@ mod tests {
 
     #[test]
     fn parts_are_counted() {
-        let mut replies = Replies::default();
+        let mut replies = TestQueue::default();
         let sequence = wait(&mut replies, Gather::Count, 3, false);
         assert!(replies.deliver(sequence, ReplyPart::Count(true), b"").is_none());
         assert!(replies.deliver(sequence, ReplyPart::Count(false), b"").is_none());
@@ -502,7 +488,7 @@ mod tests {
 
     #[test]
     fn first_failed_part_is_the_reply() {
-        let mut replies = Replies::default();
+        let mut replies = TestQueue::default();
         let sequence = wait(&mut replies, Gather::Done, 3, false);
         replies.deliver(sequence, ReplyPart::Reply, b"");
         replies.deliver(sequence, ReplyPart::Failed, b"OOM no");
@@ -512,7 +498,7 @@ mod tests {
 
     #[test]
     fn abandoned_reply_becomes_an_error_in_order() {
-        let mut replies = Replies::default();
+        let mut replies = TestQueue::default();
         let first = wait(&mut replies, Gather::Count, 2, false);
         replies.buffer().extend_from_slice(b"+NEXT\r\n");
         replies.deliver(first, ReplyPart::Count(true), b"");
@@ -522,15 +508,14 @@ mod tests {
     }
 
     /// Writes a reply that is held until the log of shard 0 is durable up to `position`.
-    fn held(replies: &mut Replies, text: &str, position: u64) {
+    fn held(replies: &mut TestQueue, text: &str, position: u64) {
         let start = replies.buffer().len();
         replies.buffer().extend_from_slice(text.as_bytes());
-        let held = 0;
-        replies.hold(start, DurablePoint { shard: 0, position: LogPosition(position) }, held);
+        replies.hold(start, DurablePoint { shard: 0, position: LogPosition(position) }, 0);
     }
 
     /// Returns the output that is released when the log is durable up to `position`.
-    fn durable(replies: &mut Replies, position: u64) -> String {
+    fn durable(replies: &mut TestQueue, position: u64) -> String {
         let hold_state = |hold: DurablePoint| match hold.position.0 <= position {
             true => HoldState::Durable,
             false => HoldState::Waiting,
@@ -540,7 +525,7 @@ mod tests {
 
     #[test]
     fn held_reply_holds_back_what_follows_it() {
-        let mut replies = Replies::default();
+        let mut replies = TestQueue::default();
         replies.buffer().extend_from_slice(b"a");
         held(&mut replies, "b", 1);
         held(&mut replies, "c", 1);
@@ -559,7 +544,7 @@ mod tests {
 
     #[test]
     fn held_reply_behind_forwarded_one_stays_held() {
-        let mut replies = Replies::default();
+        let mut replies = TestQueue::default();
         replies.buffer().extend_from_slice(b"a");
         let sequence = wait(&mut replies, Gather::One, 1, false);
         held(&mut replies, "c", 1);
@@ -572,7 +557,7 @@ mod tests {
 
     #[test]
     fn failed_log_turns_held_replies_into_errors() {
-        let mut replies = Replies::default();
+        let mut replies = TestQueue::default();
         held(&mut replies, "+OK\r\n", 1);
         replies.buffer().extend_from_slice(b"+PONG\r\n");
         held(&mut replies, "+OK\r\n", 2);
@@ -588,10 +573,9 @@ mod tests {
         assert_eq!(output, format!("+OK\r\n+PONG\r\n{error}{error}$1\r\nx\r\n"));
     }
 
-    /// A reply in pieces keeps its position and is not copied.
     #[test]
     fn reply_pieces_are_sent_in_order_uncopied() {
-        let mut replies = Replies::default();
+        let mut replies = TestQueue::default();
         replies.buffer().extend_from_slice(b"a");
         let sequence = wait(&mut replies, Gather::One, 1, false);
         let next = wait(&mut replies, Gather::One, 1, false);
@@ -618,7 +602,7 @@ mod tests {
     /// order.
     #[test]
     fn unread_replies_are_counted_and_never_moved() {
-        let mut replies = Replies::default();
+        let mut replies = TestQueue::default();
         let mut written = Vec::new();
         for number in 0..40_u8 {
             let sequence = (number % 7 == 3).then(|| wait(&mut replies, Gather::Value, 1, false));
@@ -647,7 +631,7 @@ mod tests {
 
     #[test]
     fn muted_reply_produces_no_output() {
-        let mut replies = Replies::default();
+        let mut replies = TestQueue::default();
         let sequence = wait(&mut replies, Gather::One, 1, true);
         assert!(replies.deliver(sequence, ReplyPart::Reply, b"+OK\r\n").is_some());
         assert!(!replies.has_output());

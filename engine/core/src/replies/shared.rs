@@ -44,9 +44,10 @@ pub(crate) struct Frames {
 
 impl Frames {
     pub(crate) fn create(&mut self, bytes: Vec<u8>) -> SharedFrame {
-        let (position, weight) = (self.position, self.live.charge(bytes.len()));
+        let position = self.position;
+        let charge = self.live.charge(bytes.len());
         self.position += bytes.len() as u64;
-        SharedFrame(Rc::new(Frame { bytes, position, _charge: weight }))
+        SharedFrame(Rc::new(Frame { bytes, position, _charge: charge }))
     }
 
     /// Returns the bytes of the frames that are still referenced.
@@ -118,11 +119,9 @@ impl Deferred {
         &self,
         replies: &Replies<B, H>,
     ) -> Option<SharedBacklog> {
-        let deferred_backlog = self
-            .frames
-            .first()
-            .map(|(_, frame)| SharedBacklog { bytes: 0, oldest: frame.position() });
-        let first = replies.shared_backlog().or(deferred_backlog)?;
+        let oldest = self.frames.first().map(|(_, frame)| frame.position());
+        let deferred = oldest.map(|oldest| SharedBacklog { bytes: 0, oldest });
+        let first = replies.shared_backlog().or(deferred)?;
         Some(SharedBacklog { bytes: first.bytes + self.shared_bytes, ..first })
     }
 
@@ -140,7 +139,7 @@ impl Deferred {
 
 impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
     /// Appends a reference to a frame, in constant time. [`Replies::fill_output`] copies it later,
-    /// piece by piece.
+    /// chunk by chunk.
     pub fn share(&mut self, frame: &SharedFrame) {
         self.shared_bytes += frame.bytes().len();
         self.shared_count += 1;
@@ -159,7 +158,8 @@ impl<B: Clone, H: Copy + PartialEq> Replies<B, H> {
 
     fn copy_shared(&mut self, bytes_max: usize) {
         while self.output.len() < bytes_max {
-            let (is_last, spare_bytes) = (self.slots.len() == 1, bytes_max - self.output.len());
+            let is_last = self.slots.len() == 1;
+            let spare_bytes = bytes_max - self.output.len();
             let reserve_len = spare_bytes.min(self.len() - self.output.len());
             let Some(QueuedReply::Shared(frame, offset)) = self.slots.front_mut() else { return };
             let rest = &frame.bytes()[*offset..];
@@ -237,9 +237,7 @@ mod tests {
             assert_eq!(sent.len() + replies.len(), 12);
         }
         assert_eq!(sent, b"abcdefghijkl");
-        assert_eq!(
-            (frames.live_bytes(), replies.private_bytes(), replies.is_drained()),
-            (0, 0, true)
-        );
+        assert_eq!((frames.live_bytes(), replies.private_bytes()), (0, 0));
+        assert!(replies.is_drained());
     }
 }

@@ -2,8 +2,6 @@
 
 use std::fmt;
 
-use super::inline::UnbalancedQuotes;
-
 /// The input is not valid RESP or exceeds a limit. The rest of the stream cannot be interpreted:
 /// send `ERR ` followed by this message, and close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -14,12 +12,9 @@ pub enum ProtocolError {
     /// The length of an argument is not a number, negative, or exceeds the limit.
     #[error("Protocol error: invalid bulk length")]
     InvalidBulkLength,
-    /// An argument header does not start with `$`.
+    /// An argument header starts with this byte instead of `$`.
     #[error("Protocol error: expected '$', got '{}'", Printable(*.0))]
-    ExpectedBulk(
-        /// The byte found.
-        u8,
-    ),
+    ExpectedBulk(u8),
     /// An argument is not followed by CRLF.
     #[error("Protocol error: expected a line end after a bulk of the announced length")]
     UnterminatedBulk,
@@ -44,12 +39,6 @@ pub enum ProtocolError {
     /// An argument is too long for a client that has not authenticated yet.
     #[error("Protocol error: unauthenticated bulk length")]
     UnauthenticatedBulkLength,
-}
-
-impl From<UnbalancedQuotes> for ProtocolError {
-    fn from(UnbalancedQuotes: UnbalancedQuotes) -> Self {
-        Self::UnbalancedQuotes
-    }
 }
 
 /// Shows a byte as itself if it is printable, otherwise as `\xHH`.

@@ -2,7 +2,7 @@
 
 /// Parses a decimal number as Redis does: an optional minus sign and digits, with no plus sign,
 /// whitespace or leading zeros. `-0` is invalid.
-pub(super) fn parse_integer(text: &[u8]) -> Option<i64> {
+pub(crate) fn parse_integer(text: &[u8]) -> Option<i64> {
     let (digits, negative) = match text {
         [b'-', digits @ ..] => (digits, true),
         digits => (digits, false),
@@ -104,13 +104,14 @@ mod tests {
             (" 1", None),
             ("1 ", None),
             ("1a", None),
+            ("12", Some(12)),
+            ("1e3", None),
             ("0x1", None),
         ] {
             assert_eq!(parse_integer(text.as_bytes()), value, "{text:?}");
         }
     }
 
-    /// Any unusual bulk header falls back to the slow path.
     #[test]
     fn unusual_bulk_headers_take_the_slow_path() {
         for (text, found) in [

@@ -10,10 +10,7 @@
 //! A closing quote ends the word, so whitespace or the end of the line must follow it.
 
 use super::Arguments;
-
-/// A quote is not closed, or a closing quote is not followed by whitespace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct UnbalancedQuotes;
+use super::ProtocolError::{self, UnbalancedQuotes};
 
 /// Returns the words of a line, or `None` if its quotes are unbalanced. The line must be shorter
 /// than 2 GiB.
@@ -23,8 +20,8 @@ pub(crate) fn words_of_line(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     Some(arguments.iter(line).map(<[u8]>::to_vec).collect())
 }
 
-/// Adds the words of `line` to `arguments`. The line must be at the start of the input.
-pub(super) fn split_words(line: &[u8], arguments: &mut Arguments) -> Result<(), UnbalancedQuotes> {
+/// Adds the words of `line` to `args`. The line must be at the start of the input.
+pub(super) fn split_words(line: &[u8], arguments: &mut Arguments) -> Result<(), ProtocolError> {
     let mut position = 0;
     loop {
         position += line[position..].iter().take_while(|&&byte| is_blank(byte)).count();
@@ -45,56 +42,29 @@ pub(super) fn split_words(line: &[u8], arguments: &mut Arguments) -> Result<(), 
     }
 }
 
-/// Appends the text of the word at the start of `rest`. Returns the length of its quoted form, or
-/// `None` if its quotes do not match.
+/// Appends the text of the word at the start of `rest`, which contains an opening quote. Returns
+/// the length of its quoted form, or `None` if its quotes do not match.
 fn unquote_word(rest: &[u8], out: &mut Vec<u8>) -> Option<usize> {
     let plain_len = rest.iter().take_while(|&&byte| !ends_plain_text(byte)).count();
     out.extend_from_slice(&rest[..plain_len]);
-    let quoted = &rest[plain_len..];
-    let quoted_len = match quoted {
-        [b'"', text @ ..] => 1 + unquote_double(text, out)?,
-        [b'\'', text @ ..] => 1 + unquote_single(text, out)?,
-        _ => return Some(plain_len),
-    };
-    match quoted.get(quoted_len) {
-        Some(&byte) if !is_blank(byte) => None,
-        _ => Some(plain_len + quoted_len),
-    }
-}
-
-/// Appends text up to a closing `"`. Returns its length in quoted form, including the closing
-/// quote.
-fn unquote_double(text: &[u8], out: &mut Vec<u8>) -> Option<usize> {
-    let mut position = 0;
+    let (&quote, mut text) = rest[plain_len..].split_first()?;
+    let is_double = quote == b'"';
     loop {
-        let (byte, len) = match text[position..] {
+        let (byte, len) = match *text {
             [] => return None,
-            [b'"', ..] => return Some(position + 1),
-            [b'\\', b'x', high, low, ..] if is_hex(high) && is_hex(low) => {
+            [byte, ..] if byte == quote => break,
+            [b'\\', b'x', high, low, ..] if is_double && is_hex(high) && is_hex(low) => {
                 (hex_value(high) << 4 | hex_value(low), 4)
             }
-            [b'\\', escaped, ..] => (unescape(escaped), 2),
+            [b'\\', escaped, ..] if is_double || escaped == quote => (unescape(escaped), 2),
             [byte, ..] => (byte, 1),
         };
         out.push(byte);
-        position += len;
+        text = &text[len..];
     }
-}
-
-/// Appends text up to a closing `'`. Returns its length in quoted form, including the closing
-/// quote.
-fn unquote_single(text: &[u8], out: &mut Vec<u8>) -> Option<usize> {
-    let mut position = 0;
-    loop {
-        let (byte, len) = match text[position..] {
-            [] => return None,
-            [b'\'', ..] => return Some(position + 1),
-            [b'\\', b'\'', ..] => (b'\'', 2),
-            [byte, ..] => (byte, 1),
-        };
-        out.push(byte);
-        position += len;
-    }
+    let after_quote = &text[1..];
+    let ends_word = after_quote.first().is_none_or(|&byte| is_blank(byte));
+    ends_word.then_some(rest.len() - after_quote.len())
 }
 
 fn unescape(byte: u8) -> u8 {
@@ -136,7 +106,7 @@ mod tests {
 
     use super::*;
 
-    fn split(line: &[u8]) -> Result<Vec<Vec<u8>>, UnbalancedQuotes> {
+    fn split(line: &[u8]) -> Result<Vec<Vec<u8>>, ProtocolError> {
         let mut arguments = Arguments::new();
         split_words(line, &mut arguments)?;
         Ok(arguments.iter(line).map(<[u8]>::to_vec).collect())

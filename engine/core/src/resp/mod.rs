@@ -17,7 +17,7 @@
 
 #[cfg(test)]
 mod fuzz;
-mod header;
+pub(crate) mod header;
 pub(crate) mod inline;
 
 pub mod arguments;

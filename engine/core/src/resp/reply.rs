@@ -91,6 +91,23 @@ impl<'a> Reply<'a> {
         write_bulk(self.out, bytes);
     }
 
+    /// Writes a bulk string, or a null value for `None`.
+    #[inline]
+    pub fn bulk_or_null(&mut self, bytes: Option<&[u8]>) {
+        match bytes {
+            Some(bytes) => self.bulk(bytes),
+            None => self.null(),
+        }
+    }
+
+    /// Writes an integer, or a null value for `None`.
+    pub fn integer_or_null(&mut self, value: Option<i64>) {
+        match value {
+            Some(value) => self.integer(value),
+            None => self.null(),
+        }
+    }
+
     /// Writes a null value.
     #[inline]
     pub fn null(&mut self) {
@@ -200,6 +217,13 @@ impl<'a> Reply<'a> {
     }
 }
 
+/// Returns an error reply, which is the same in both protocols.
+pub(crate) fn encode_error(text: impl fmt::Display) -> Vec<u8> {
+    let mut out = Vec::new();
+    Reply::new(&mut out, Protocol::Resp2).error(text);
+    out
+}
+
 /// Appends `value` as Redis 7.2 does. Integers up to 2^62 are written exactly. Other values use the
 /// fewest digits that round-trip, with an exponent only if they would be long without one.
 pub(crate) fn write_double(out: &mut Vec<u8>, value: f64) {
@@ -244,11 +268,9 @@ fn write_digits(out: &mut Vec<u8>, digits: &[u8], exponent: isize) {
         }
     } else {
         out.push(digits[0]);
-        if let [_, fraction @ ..] = digits
-            && !fraction.is_empty()
-        {
+        if digits.len() > 1 {
             out.push(b'.');
-            out.extend_from_slice(fraction);
+            out.extend_from_slice(&digits[1..]);
         }
         out.extend_from_slice(if exponent < 0 { b"e-" } else { b"e+" });
         out.extend_from_slice(itoa::Buffer::new().format(exponent.unsigned_abs()).as_bytes());

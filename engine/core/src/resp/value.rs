@@ -88,7 +88,12 @@ impl Reader<'_> {
                 [a, b, c, b':', ref text @ ..] => Value::Verbatim([a, b, c], text.to_vec()),
                 _ => return Err(ReplyError::InvalidValue),
             },
-            b'%' => Value::Map(self.read_pairs(element.children / 2, depth_left)?),
+            b'%' => {
+                let read_pair = |_| Ok((self.read(depth_left)?, self.read(depth_left)?));
+                Value::Map(
+                    (0..element.children / 2).map(read_pair).collect::<Result<_, ReplyError>>()?,
+                )
+            }
             b'~' => Value::Set(self.read_all(element.children, depth_left)?),
             b'>' => Value::Push(self.read_all(element.children, depth_left)?),
             _ => Value::Array(self.read_all(element.children, depth_left)?),
@@ -97,14 +102,6 @@ impl Reader<'_> {
 
     fn read_all(&mut self, count: u64, depth_left: usize) -> Result<Vec<Value>, ReplyError> {
         (0..count).map(|_| self.read(depth_left)).collect()
-    }
-
-    fn read_pairs(
-        &mut self,
-        count: u64,
-        depth_left: usize,
-    ) -> Result<Vec<(Value, Value)>, ReplyError> {
-        (0..count).map(|_| Ok((self.read(depth_left)?, self.read(depth_left)?))).collect()
     }
 
     fn next(&mut self) -> Result<Element, ReplyError> {

@@ -20,12 +20,15 @@ const KEY_OVERHEAD_BYTES: usize = 16;
 /// A SCAN call stops once it has this many bytes of keys, regardless of its COUNT.
 const SCAN_BYTES: usize = 1 << 20;
 
-/// Keys are written into pieces of this many bytes, so that no step copies or frees all of them.
+/// Keys are written into chunks of this many bytes, so that no step copies or frees all of them.
 const PIECE_BYTES: usize = 256 << 10;
 
 /// Budget of matching steps for the keys of one scan step: a few milliseconds. Patterns that are
 /// not adversarial need less than 1% of it.
 const MATCH_STEPS_MAX: u64 = 5_000_000;
+
+/// The `COUNT` of a request without that option, as in Redis.
+const DEFAULT_COUNT: usize = 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ListingKind {
@@ -40,8 +43,9 @@ enum ListingKind {
 pub struct Listing {
     kind: ListingKind,
     pattern: Pattern,
-    /// `Some(None)` for a Redis type that GridKV does not store.
-    wanted_type: Option<Option<ValueType>>,
+    wanted_type: Option<ValueType>,
+    /// True if `TYPE` names a Redis type that GridKV does not store.
+    matches_nothing: bool,
     slot: Option<Slot>,
     /// The next token, or `None` at the end of the keyspace.
     next: Option<Token>,
@@ -49,7 +53,7 @@ pub struct Listing {
     budget: usize,
     key_count: usize,
     key_bytes: usize,
-    /// The keys so far, encoded in RESP. There is always at least one piece.
+    /// The keys so far, encoded in RESP. There is always at least one chunk.
     pieces: Vec<Vec<u8>>,
 }
 
@@ -69,9 +73,9 @@ impl Listing {
     ///
     /// - `KEYS pattern`, which fails if its reply exceeds `reply_bytes_max`
     /// - `SCAN cursor [MATCH pattern] [COUNT n] [TYPE type]`
-    /// - `CLUSTERSCAN cursor [MATCH pattern] [COUNT n] [TYPE type] [SLOT
-    ///   slot]`, as in Valkey 9.1. The cursor has the form `0-{TAG}-POSITION`. Clients send it to
-    ///   the master of its hash tag, but any node accepts it.
+    /// - `CLUSTERSCAN cursor [MATCH pattern] [COUNT n] [TYPE type] [SLOT slot]`, as in Valkey 9.1.
+    ///   The cursor has the form `0-{TAG}-POSITION`. Clients send it to the master of its hash tag,
+    ///   but any node accepts it.
     ///
     /// # Errors
     ///
@@ -82,15 +86,17 @@ impl Listing {
             kind: ListingKind::Scan,
             pattern: Pattern::new(b"*"),
             wanted_type: None,
+            matches_nothing: false,
             slot: None,
             next: Some(Token::MIN),
-            budget: 10,
+            budget: DEFAULT_COUNT,
             key_count: 0,
             key_bytes: 0,
             pieces: vec![Vec::new()],
         };
         if is_word(name, "KEYS") {
-            (listing.kind, listing.budget) = (ListingKind::Keys(reply_bytes_max), usize::MAX);
+            listing.kind = ListingKind::Keys(reply_bytes_max);
+            listing.budget = usize::MAX;
             listing.pattern = Pattern::new(first);
         } else if is_word(name, "SCAN") {
             let cursor = std::str::from_utf8(first).ok().and_then(|it| it.parse().ok());
@@ -122,7 +128,8 @@ impl Listing {
             } else if is_word(arg, "MATCH") {
                 self.pattern = Pattern::new(value);
             } else if is_word(arg, "TYPE") {
-                self.wanted_type = Some(parse_type(value)?);
+                self.wanted_type = parse_type(value)?;
+                self.matches_nothing = self.wanted_type.is_none();
             } else if is_word(arg, "SLOT") && self.kind == ListingKind::ClusterScan {
                 let slot = integer(value).ok().and_then(|it| Slot::new(it.try_into().ok()?));
                 let slot = slot.ok_or_else(|| Failure::text("ERR Invalid or out of range slot"))?;
@@ -138,7 +145,7 @@ impl Listing {
 
     /// Returns the type by which the driver must filter the keys of each step.
     pub fn wanted_type(&self) -> Option<ValueType> {
-        self.wanted_type.flatten()
+        self.wanted_type
     }
 
     /// Returns true for CLUSTERSCAN, which covers all keys regardless of the connection's scope.
@@ -146,8 +153,8 @@ impl Listing {
         self.kind == ListingKind::ClusterScan
     }
 
-    /// Returns the next step, or `None` if the reply is complete. `first_in_scope` returns the first token
-    /// in the connection's scope at or after a given token.
+    /// Returns the next step, or `None` if the reply is complete. `first_in_scope` returns the
+    /// first token in the connection's scope at or after a given token.
     pub fn poll_step(
         &mut self,
         first_in_scope: impl FnOnce(Token) -> Option<Token>,
@@ -161,11 +168,8 @@ impl Listing {
             return None;
         }
         self.pattern.steps_left.store(MATCH_STEPS_MAX, Ordering::Relaxed);
-        Some(NextStep {
-            from,
-            budget: self.budget.clamp(1, STEP_SLOTS),
-            pattern: self.pattern.clone(),
-        })
+        let budget = self.budget.clamp(1, STEP_SLOTS);
+        Some(NextStep { from, budget, pattern: self.pattern.clone() })
     }
 
     /// Adds the matching keys of a step that used `cost` of the budget.
@@ -177,15 +181,15 @@ impl Listing {
         if self.pattern.steps_left.load(Ordering::Relaxed) == 0 {
             return Err(Failure::text("ERR matching the keys against this pattern takes too long"));
         }
-        (self.next, self.budget) = (next, self.budget.saturating_sub(cost));
+        self.next = next;
+        self.budget = self.budget.saturating_sub(cost);
         self.key_bytes += keys.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
         if matches!(self.kind, ListingKind::Keys(bytes_max) if self.key_bytes > bytes_max) {
             return Err(Failure::text("ERR more keys than output_limit allows: use SCAN"));
         }
-        let piece = self.pieces.last_mut().expect("a listing has a piece");
+        let piece = self.pieces.last_mut().expect("there is at least one chunk");
         for key in keys {
-            if self.wanted_type != Some(None) && self.slot.is_none_or(|slot| slot == Slot::of(&key))
-            {
+            if !self.matches_nothing && self.slot.is_none_or(|slot| slot == Slot::of(&key)) {
                 // Bulk strings and arrays are the same in both protocols.
                 Reply::new(piece, Protocol::Resp2).bulk(&key);
                 self.key_count += 1;
@@ -197,7 +201,7 @@ impl Listing {
         Ok(())
     }
 
-    /// Returns the reply as a list of pieces.
+    /// Returns the reply as a list of chunks.
     pub fn into_reply(mut self) -> Vec<Vec<u8>> {
         // The key count comes first in the reply but is known only at the end.
         let mut head = Vec::new();
@@ -250,8 +254,8 @@ static TAGS: LazyLock<Vec<u32>> = LazyLock::new(|| {
     let (mut remaining, mut number) = (tags.len(), 0_u32);
     while remaining > 0 {
         number += 1;
-        let tag = &mut tags
-            [usize::from(Slot::of(itoa::Buffer::new().format(number).as_bytes()).number())];
+        let slot = Slot::of(itoa::Buffer::new().format(number).as_bytes());
+        let tag = &mut tags[usize::from(slot.number())];
         remaining -= usize::from(*tag == 0);
         *tag = number;
     }

@@ -48,7 +48,7 @@ pub struct ReplicatedStep {
     unqueried: VecDeque<NodeId>,
     replies_needed: usize,
     responders: Vec<NodeId>,
-    // For each key, the nodes that returned it.
+    /// For each key, the nodes that returned it.
     holders: BTreeMap<Position, Vec<NodeId>>,
     /// The earliest position at which a node stopped. Later keys belong to the next step.
     resume_at: Option<Position>,
@@ -144,12 +144,7 @@ impl ReplicatedStep {
     /// the step, in which case the replies may be missing keys.
     pub fn is_outdated(&self, state: &ClusterState) -> bool {
         let (previous, current) = (&self.state.placement, &state.placement);
-        let (from, end) = match self.call {
-            Call::Scan { from, .. } => {
-                (Token(from), self.resume_at.as_ref().map(|(token, _)| *token))
-            }
-            _ => (Token::MIN, None),
-        };
+        let (from, end) = self.token_range();
         let after_run =
             |token: &Token| previous.run_end(*token).min(current.run_end(*token)).next();
         let runs = std::iter::successors(Some(from), after_run);
@@ -169,12 +164,9 @@ impl ReplicatedStep {
         is_selected: impl Fn(Token) -> bool,
     ) -> Result<(Vec<Candidate>, Option<Position>), Error> {
         let placement = &self.state.placement;
-        match self.call {
-            Call::Scan { from, .. } => {
-                self.check_quorum(Token(from), self.resume_at.as_ref().map(|(token, _)| *token))?;
-            }
-            _ if self.responders.len() == self.state.topology.members.len() => {}
-            _ => self.check_quorum(Token::MIN, None)?,
+        let have_all_replied = self.responders.len() == self.state.topology.members.len();
+        if matches!(self.call, Call::Scan { .. }) || !have_all_replied {
+            self.check_quorum()?;
         }
         let is_before_stop =
             |position: &Position| self.resume_at.as_ref().is_none_or(|it| position < it);
@@ -190,9 +182,17 @@ impl ReplicatedStep {
         Ok((candidates.collect(), self.resume_at))
     }
 
-    /// Checks that a read quorum has replied for every token in `from..end`.
-    fn check_quorum(&self, from: Token, end: Option<Token>) -> Result<(), Error> {
-        let (placement, mut next) = (&self.state.placement, Some(from));
+    /// Returns the first token that the step covers and its exclusive end, if it has one.
+    fn token_range(&self) -> (Token, Option<Token>) {
+        let Call::Scan { from, .. } = self.call else { return (Token::MIN, None) };
+        (Token(from), self.resume_at.as_ref().map(|(token, _)| *token))
+    }
+
+    /// Checks that a read quorum has replied for every token of the step.
+    fn check_quorum(&self) -> Result<(), Error> {
+        let placement = &self.state.placement;
+        let (from, end) = self.token_range();
+        let mut next = Some(from);
         while let Some(token) = next.filter(|token| end.is_none_or(|end| *token < end)) {
             let replicas = placement.replicas(token);
             let reachable = replicas.iter().filter(|it| self.responders.contains(it)).count();

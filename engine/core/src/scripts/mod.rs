@@ -12,12 +12,10 @@ pub mod cache;
 #[cfg(feature = "scripts")]
 pub mod lua;
 
-use crate::commands::failure::Failure;
+use crate::commands::failure::{Failure, Result};
 use crate::commands::integer;
 use crate::commands::scope::TransactionScope;
 use crate::resp::Reply;
-
-type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// `EVAL script numkeys [key ...] [argument ...]`
 pub(crate) fn eval(

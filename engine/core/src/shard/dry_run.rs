@@ -39,24 +39,25 @@ pub(crate) enum Savepoint {
 /// The dry run of one command.
 #[derive(Debug)]
 pub(crate) struct DryRun {
-    /// The record from the cluster, or `None` if it has not been fetched yet.
-    known: Option<Option<Archive>>,
+    /// The record from the cluster, if it was fetched and exists.
+    archive: Option<Archive>,
+    is_fetched: bool,
     /// The expected version of a write.
-    version: Version,
+    pub(super) version: Version,
     effect: Effect,
 }
 
 impl DryRun {
     /// Creates a dry run without the record, for a command that may not need it.
     pub(crate) fn unknown(version: Version) -> Self {
-        Self { known: None, version, effect: Effect::Nothing }
+        Self { archive: None, is_fetched: false, version, effect: Effect::Nothing }
     }
 
     /// Creates a dry run with the record from the cluster, or `None` for a deleted key. A record
     /// with a value counts as live, as the coordinator decided, regardless of this core's current
     /// clock.
     pub(crate) fn known(record: Option<Archive>, version: Version) -> Self {
-        Self { known: Some(record), version, effect: Effect::Nothing }
+        Self { archive: record, is_fetched: true, version, effect: Effect::Nothing }
     }
 
     fn read(&mut self) -> Result<Option<Record<'_>>, Error> {
@@ -69,10 +70,9 @@ impl DryRun {
 
     /// Returns the record if it is known and has a value.
     pub(super) fn record(&self) -> Option<Record<'_>> {
-        let mutation = match (&self.effect, &self.known) {
-            (Effect::Wrote(draft), _) => Mutation { version: self.version, ..draft.mutation() },
-            (_, Some(Some(record))) => mutation::access(record).expect("a local archive is valid"),
-            (_, Some(None) | None) => return None,
+        let mutation = match &self.effect {
+            Effect::Wrote(draft) => Mutation { version: self.version, ..draft.mutation() },
+            _ => mutation::access(self.archive.as_ref()?).expect("a local archive is valid"),
         };
         Record::of(&mutation)
     }
@@ -83,12 +83,12 @@ impl DryRun {
 
     /// Returns true if the key's record is known.
     const fn is_known(&self) -> bool {
-        self.known.is_some() || self.has_written()
+        self.is_fetched || self.has_written()
     }
 
     /// Captures a write. Returns true if it is known to replace a value.
     fn write(&mut self, mutation: &Mutation<'_>) -> bool {
-        let replaced = self.is_known() && self.read().is_ok_and(|record| record.is_some());
+        let replaced = self.record().is_some();
         self.effect = Effect::Wrote(Draft::from(Archive::new(mutation::encode(mutation))));
         replaced
     }
@@ -198,12 +198,5 @@ impl Shard {
         let version = self.clock.tick(self.now);
         self.stage(token, &Mutation { version, ..mutation })?;
         Ok(replaced)
-    }
-
-    pub(super) fn dry_run_version(&self) -> Option<Version> {
-        match &self.overlay {
-            Some(Overlay::DryRun(dry_run)) => Some(dry_run.version),
-            _ => None,
-        }
     }
 }

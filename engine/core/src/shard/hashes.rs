@@ -28,12 +28,6 @@ pub struct ShardHash<'a> {
     key: &'a [u8],
 }
 
-impl std::fmt::Debug for Shard {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Shard").field("index", &self.index).finish_non_exhaustive()
-    }
-}
-
 impl<'a> ShardHash<'a> {
     /// Returns the value of a field, borrowed from the store.
     pub fn get(self, field: &[u8]) -> Result<Option<&'a [u8]>, Error> {
@@ -116,16 +110,12 @@ impl Shard {
         {
             let is_set = matches!(edit, Edit::Set(_));
             if !is_set && !splice.is_present() || self.splice(key, &splice) {
-                return Ok(usize::from(
-                    is_set != splice.is_present() && !matches!(edit, Edit::Expire(..)),
-                ));
+                let changes_count =
+                    is_set != splice.is_present() && !matches!(edit, Edit::Expire(..));
+                return Ok(usize::from(changes_count));
             }
         }
-        let mut scratch = std::mem::take(&mut self.scratch);
-        scratch.clear();
-        let result = self.edit_copy(key, edits, &mut scratch);
-        self.keep_scratch(scratch);
-        result
+        self.with_scratch(|shard, scratch| shard.edit_copy(key, edits, scratch))
     }
 
     /// Edits the value in place. Returns false if the store needs a newly written value instead.
@@ -137,11 +127,8 @@ impl Shard {
         if value_len > SMALL_VALUE_BYTES {
             self.longest_value.fetch_max(value_len, Ordering::Relaxed);
         }
-        let patch = Patch {
-            version: self.clock.tick(self.now),
-            value_len,
-            apply: &|bytes| splice.apply(bytes),
-        };
+        let version = self.clock.tick(self.now);
+        let patch = Patch { version, value_len, apply: &|bytes| splice.apply(bytes) };
         self.replicated.patch(key.token, key.bytes, patch, self.now)
     }
 
@@ -164,8 +151,8 @@ impl Shard {
             }
             return Ok(0);
         }
-        let (old_count, remaining) =
-            (fields.live_count(now), fields.write(edits, expires_at, Some(now), scratch));
+        let old_count = fields.live_count(now);
+        let remaining = fields.write(edits, expires_at, Some(now), scratch);
         if remaining == 0 {
             self.remove(key)?;
         } else {
@@ -184,10 +171,8 @@ impl Shard {
         let field = self.read_hash(key)?.get(name, now);
         let current =
             field.map_or(Some(0), |it| parse_integer(it.value)).ok_or(Error::NotAnInteger)?;
-        let (sum, expires_at) = (
-            current.checked_add(delta).ok_or(Error::Overflow)?,
-            field.and_then(|it| it.expires_at),
-        );
+        let sum = current.checked_add(delta).ok_or(Error::Overflow)?;
+        let expires_at = field.and_then(|it| it.expires_at);
         let mut text = itoa::Buffer::new();
         let value = text.format(sum).as_bytes();
         self.edit_hash(key, &mut smallvec![Edit::Set(Field { name, value, expires_at })])?;

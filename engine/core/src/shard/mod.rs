@@ -51,6 +51,7 @@ use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::pubsub::changed::ChangedKeys;
 use crate::reply_to::Source;
+pub(crate) use crate::resp::header::parse_integer;
 use crate::views::{SAMPLED_ONE_IN, Views};
 
 /// Maximum key length, in bytes.
@@ -76,6 +77,19 @@ pub enum Expiry {
     After(Duration),
     /// The value expires at this time.
     At(WallTime),
+}
+
+impl Expiry {
+    /// Returns the expiry time of a value that is written at `now`, given that of the old value.
+    #[inline]
+    pub(crate) fn resolve(self, now: WallTime, previous: Option<WallTime>) -> Option<WallTime> {
+        match self {
+            Self::Never => None,
+            Self::Keep => previous,
+            Self::After(duration) => Some(now + duration),
+            Self::At(time) => Some(time),
+        }
+    }
 }
 
 /// The condition under which a value is written.
@@ -293,6 +307,25 @@ pub struct ShardOptions {
     pub changed: Rc<ChangedKeys>,
 }
 
+impl std::fmt::Debug for Shard {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Shard").field("index", &self.index).finish_non_exhaustive()
+    }
+}
+
+impl ShardOptions {
+    /// Creates the options of a shard that shares no state with other shards.
+    pub(crate) fn new(token_key: TokenKey, value_bytes_max: usize) -> Self {
+        Self {
+            token_key,
+            durability: Durability::Commit,
+            value_bytes_max,
+            longest_value: Arc::default(),
+            changed: Rc::default(),
+        }
+    }
+}
+
 impl Shard {
     pub(crate) fn new(
         index: u16,
@@ -467,11 +500,7 @@ impl Shard {
         value: &[u8],
         options: &SetOptions,
     ) -> Result<SetOutcome, Error> {
-        let mut expires_at = match options.expiry {
-            Expiry::Never | Expiry::Keep => None,
-            Expiry::After(duration) => Some(self.now + duration),
-            Expiry::At(time) => Some(time),
-        };
+        let mut previous_expiry = None;
         // Checking existence does not require reading the value.
         let keeps_expiry = options.expiry == Expiry::Keep;
         let holds = match &options.condition {
@@ -480,16 +509,14 @@ impl Shard {
             Condition::Present if !keeps_expiry => self.has(key)?,
             condition => {
                 let current = self.inspect(key)?;
-                if keeps_expiry {
-                    expires_at = current.and_then(|record| record.expires_at);
-                }
+                previous_expiry = current.and_then(|record| record.expires_at);
                 condition.holds_for(current)?
             }
         };
         if !holds {
             return Ok(SetOutcome::ConditionFailed);
         }
-        self.write_or_remove(key, value, expires_at)?;
+        self.write_or_remove(key, value, options.expiry.resolve(self.now, previous_expiry))?;
         Ok(SetOutcome::Written(self.latest()))
     }
 
@@ -511,7 +538,7 @@ impl Shard {
     /// As [`Shard::set`].
     pub fn compare_and_delete(&mut self, key: &[u8], version: Version) -> Result<bool, Error> {
         let key = self.checked_key(key)?;
-        self.remove_version(key, version)
+        if self.version_of(key)? == Some(version) { self.remove(key) } else { Ok(false) }
     }
 
     /// Deletes `key` and returns the value that it had.
@@ -576,13 +603,10 @@ impl Shard {
     /// As [`Shard::set`].
     pub fn expire(&mut self, key: &[u8], expiry: Expiry) -> Result<bool, Error> {
         let key = self.checked_key(key)?;
-        let expires_at = match expiry {
-            Expiry::Never => None,
-            Expiry::Keep => return self.has(key),
-            Expiry::After(duration) => Some(self.now + duration),
-            Expiry::At(time) => Some(time),
-        };
-        self.set_expiry(key, expires_at)
+        match expiry {
+            Expiry::Keep => self.has(key),
+            _ => self.set_expiry(key, expiry.resolve(self.now, None)),
+        }
     }
 
     /// Returns the store's statistics.
@@ -627,11 +651,8 @@ impl Shard {
 
     #[inline]
     fn check_tag(&self, key: &[u8]) -> Result<(), Error> {
-        if self.tag.as_deref().is_none_or(|tag| tag == hash_tag(key)) {
-            Ok(())
-        } else {
-            Err(Error::WrongTag)
-        }
+        let is_allowed = self.tag.as_deref().is_none_or(|tag| tag == hash_tag(key));
+        if is_allowed { Ok(()) } else { Err(Error::WrongTag) }
     }
 
     /// Computes the token of a key, after checking that the current call may access it.
@@ -639,44 +660,5 @@ impl Shard {
         self.check_tag(bytes)?;
         let key = self.key(bytes);
         if self.range.contains(key.token) { Ok(key) } else { Err(Error::WrongShard) }
-    }
-}
-
-/// Parses a 64-bit decimal integer in canonical form: no plus sign, leading zeros or whitespace.
-pub(crate) fn parse_integer(bytes: &[u8]) -> Option<i64> {
-    let digits = bytes.strip_prefix(b"-").unwrap_or(bytes);
-    let canonical = match digits {
-        [] => false,
-        [b'0'] => digits.len() == bytes.len(),
-        [b'0', ..] => false,
-        _ => digits.len() <= 19 && digits.iter().all(u8::is_ascii_digit),
-    };
-    if !canonical {
-        return None;
-    }
-    std::str::from_utf8(bytes).ok()?.parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn integers_must_be_in_canonical_form() {
-        let good: [(&[u8], i64); 5] = [
-            (b"0", 0),
-            (b"-1", -1),
-            (b"12", 12),
-            (b"9223372036854775807", i64::MAX),
-            (b"-9223372036854775808", i64::MIN),
-        ];
-        for (text, number) in good {
-            assert_eq!(parse_integer(text), Some(number));
-        }
-        let bad: [&[u8]; 9] =
-            [b"", b"-", b"+1", b"01", b"-0", b" 1", b"1 ", b"9223372036854775808", b"1e3"];
-        for text in bad {
-            assert_eq!(parse_integer(text), None, "{}", String::from_utf8_lossy(text));
-        }
     }
 }

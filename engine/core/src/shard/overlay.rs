@@ -53,11 +53,11 @@ pub struct Written {
 #[derive(Debug, Default)]
 pub(crate) struct WriteSet {
     writes: BTreeMap<Vec<u8>, Write>,
-    /// The undo log: the entries replaced since the outermost active mark. See [`WriteSet::mark`].
+    /// The entries replaced since the outermost active savepoint.
     replaced: Vec<(Vec<u8>, Option<Write>)>,
-    /// The length of `replaced` at each active mark.
+    /// The length of `undo_log` at each active savepoint.
     marks: Vec<usize>,
-    /// Bytes of the values in `writes` and `replaced`.
+    /// Bytes of the values in `entries` and `undo_log`.
     bytes: usize,
     /// Bytes that the other large transactions of the core hold.
     pub(crate) concurrent_bytes: usize,
@@ -70,12 +70,12 @@ struct Write {
     /// True if the transaction wrote this entry, false if it only read it.
     is_written: bool,
     token: Token,
-    /// The value. `None` deletes the key.
+    /// `None` for an absent or deleted key.
     value: Option<Vec<u8>>,
     value_type: ValueType,
     version: Version,
     expires_at: Option<WallTime>,
-    /// The index in `replaced` at which the key was last saved. It may be stale.
+    /// The index in the undo log at which the key was last saved. It may be stale.
     saved_at: usize,
 }
 
@@ -92,30 +92,27 @@ impl Write {
 
 impl WriteSet {
     /// Creates the write set of a transaction that has read these records.
-    pub(crate) fn of(found: impl IntoIterator<Item = KeyRecord>) -> Self {
+    pub(crate) fn of(records: impl IntoIterator<Item = KeyRecord>) -> Self {
         let read = |KeyRecord { key, token, record }| {
             let version = record.as_ref().map_or(Version::ZERO, |record| record.version);
             let expires_at = record.as_ref().and_then(|record| record.expires_at);
             let value_type = record.as_ref().map(|record| record.value_type).unwrap_or_default();
             let value = record.map(|record| record.value);
-            (
-                key,
-                Write {
-                    is_written: false,
-                    token,
-                    value,
-                    value_type,
-                    version,
-                    expires_at,
-                    saved_at: 0,
-                },
-            )
+            let entry = Write {
+                is_written: false,
+                token,
+                value,
+                value_type,
+                version,
+                expires_at,
+                saved_at: 0,
+            };
+            (key, entry)
         };
-        let writes: BTreeMap<_, _> = found.into_iter().map(read).collect();
+        let writes: BTreeMap<_, _> = records.into_iter().map(read).collect();
         Self { bytes: writes.values().map(Write::bytes).sum(), writes, ..Self::default() }
     }
 
-    /// Returns the bytes of the values held.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -127,25 +124,27 @@ impl WriteSet {
 
     /// Returns the writes in the order in which they were made.
     pub(crate) fn into_written(self) -> Vec<Written> {
-        let new = self.writes.into_iter().filter(|(_, write)| write.is_written);
-        let mut new: Vec<_> = new.collect();
-        new.sort_unstable_by_key(|(_, write)| write.version);
-        let written =
-            new.into_iter().map(|(key, Write { token, value, value_type, expires_at, .. })| {
-                Written { key, token, value, value_type, expires_at }
-            });
-        written.collect()
+        let mut dirty: Vec<_> =
+            self.writes.into_iter().filter(|(_, entry)| entry.is_written).collect();
+        dirty.sort_unstable_by_key(|(_, entry)| entry.version);
+        let to_write = |(key, Write { token, value, value_type, expires_at, .. })| Written {
+            key,
+            token,
+            value,
+            value_type,
+            expires_at,
+        };
+        dirty.into_iter().map(to_write).collect()
     }
 
     /// Sets a savepoint to which later writes can be rolled back, at the cost of retaining the
-    /// entries that they replace. Marks must be ended in reverse order, with [`WriteSet::keep`] or
-    /// [`WriteSet::roll_back`].
+    /// entries that they replace. Savepoints must be released or rolled back in reverse order.
     pub(super) fn mark(&mut self) -> usize {
         self.marks.push(self.replaced.len());
         self.replaced.len()
     }
 
-    /// Releases the latest mark and keeps its writes.
+    /// Releases the latest savepoint and keeps its writes.
     pub(super) fn keep(&mut self) {
         self.marks.pop();
         if self.marks.is_empty() {
@@ -155,7 +154,7 @@ impl WriteSet {
         }
     }
 
-    /// Rolls back the writes since the latest mark, which is `mark`.
+    /// Rolls back the writes since `savepoint`, which must be the latest one.
     pub(super) fn roll_back(&mut self, mark: usize) {
         for (key, previous) in self.replaced.drain(mark..).rev() {
             let dropped = match previous {
@@ -167,7 +166,6 @@ impl WriteSet {
         self.keep();
     }
 
-    /// Returns true if the write set has an entry for `key`.
     pub(super) fn has(&self, key: &[u8]) -> bool {
         self.writes.contains_key(key)
     }
@@ -186,7 +184,7 @@ impl WriteSet {
     ) -> Result<(), Error> {
         let Mutation { key, value, value_type, version, expires_at } = *mutation;
         let existing = self.writes.get_mut(key);
-        // A rollback needs only the first version of a key after a mark.
+        // A rollback needs only the first version of a key after a savepoint.
         let saved_at = existing.as_ref().map_or(usize::MAX, |existing| existing.saved_at);
         let is_saved = |mark: &usize| {
             saved_at >= *mark
@@ -317,17 +315,10 @@ impl Shard {
     pub(crate) fn stamp<'w>(&mut self, writes: &'w [Written]) -> Vec<(Token, Mutation<'w>)> {
         let mut mutations = Vec::with_capacity(writes.len());
         for write in writes.iter().filter(|write| self.range.contains(write.token)) {
-            let (value, version) = (write.value.as_deref(), self.clock.tick(self.now));
-            mutations.push((
-                write.token,
-                Mutation {
-                    key: &write.key,
-                    value,
-                    value_type: write.value_type,
-                    version,
-                    expires_at: write.expires_at,
-                },
-            ));
+            let Written { token, value_type, expires_at, .. } = *write;
+            let (key, value) = (&write.key[..], write.value.as_deref());
+            let version = self.clock.tick(self.now);
+            mutations.push((token, Mutation { key, value, value_type, version, expires_at }));
         }
         mutations
     }
@@ -370,7 +361,7 @@ impl Shard {
     pub(crate) fn apply_all(&mut self, mutations: &[(Token, Mutation<'_>)]) {
         if !mutations.is_empty() {
             self.replicated.apply_all(mutations, self.now);
-            self.hold_written();
+            self.on_write();
         }
     }
 
@@ -396,12 +387,14 @@ impl Shard {
             return result;
         }
         self.open_write_set();
-        let result = work(self).and_then(|result| {
-            self.admit_write_set()?;
-            Ok(result)
-        });
+        let result =
+            work(self).and_then(|result| self.admit_write_set().map(|()| result).map_err(E::from));
         // If a value was missing, `work` is retried from the start regardless of its result.
-        self.close_write_set(result.is_ok() && (self.reads_now || !self.must_retry()));
+        if result.is_ok() && (self.reads_now || !self.must_retry()) {
+            self.apply_write_set();
+        } else {
+            self.discard_write_set();
+        }
         result
     }
 
@@ -410,11 +403,7 @@ impl Shard {
         self.resume_write_set(WriteSet::default());
     }
 
-    /// Checks that the writes of the transaction can be applied now.
-    ///
-    /// # Errors
-    ///
-    /// As [`Shard::write`]; [`Error::Busy`] if the transaction must be run again.
+    /// Checks that the writes of the transaction can be applied now. Fails like [`Shard::write`].
     pub(crate) fn admit_write_set(&mut self) -> Result<(), Error> {
         let writes = self.suspend_write_set();
         let admitted = writes.check().and_then(|()| self.admit(&writes.mutations()));
@@ -431,11 +420,13 @@ impl Shard {
         self.admit(&mutations).map(|()| self.apply_all(&mutations))
     }
 
-    /// Applies the writes of the transaction, which were just admitted, or drops them.
-    pub(crate) fn close_write_set(&mut self, applies: bool) {
+    /// Applies the writes of the transaction, which were just admitted.
+    pub(crate) fn apply_write_set(&mut self) {
         let writes = self.suspend_write_set();
-        if applies {
-            self.apply_all(&writes.mutations());
-        }
+        self.apply_all(&writes.mutations());
+    }
+
+    pub(crate) fn discard_write_set(&mut self) {
+        self.suspend_write_set();
     }
 }

@@ -15,11 +15,8 @@ use crate::pubsub::changed::ChangedKeys;
 /// Returns the record, or `WrongType` if it is not a string.
 #[inline]
 pub(crate) fn only_string(record: Option<Record<'_>>) -> Result<Option<Record<'_>>, Error> {
-    if record.is_none_or(|it| it.value_type == ValueType::String) {
-        Ok(record)
-    } else {
-        Err(Error::WrongType)
-    }
+    let is_string = record.is_none_or(|it| it.value_type == ValueType::String);
+    if is_string { Ok(record) } else { Err(Error::WrongType) }
 }
 
 /// Converts a stored record into the form that commands see.
@@ -49,21 +46,13 @@ impl RecordDecoder<'_> {
     /// so that reads of plain strings do not pay for it.
     #[inline(never)]
     fn key_expiry(&self, key: &[u8], record: Record<'_>) -> Option<WallTime> {
-        let is_hash = record.value_type == ValueType::Hash;
+        let hash = (record.value_type == ValueType::Hash).then_some(record.value);
         if self.changed.directory().is_tracked() {
-            self.changed.on_cached(
-                key,
-                is_hash.then_some(record.value),
-                record.expires_at,
-                self.now,
-            );
+            self.changed.on_cached(key, hash, record.expires_at, self.now);
         }
         // If the record has no expiry, neither has the key.
-        if is_hash {
-            Fields::of(record.value).key_expiry(Some(record.expires_at?))
-        } else {
-            record.expires_at
-        }
+        let expires_at = Some(record.expires_at?);
+        hash.map_or(expires_at, |hash| Fields::of(hash).key_expiry(expires_at))
     }
 }
 
@@ -100,8 +89,9 @@ impl Shard {
         matches!(found, Lookup::OnDisk | Lookup::Unknown)
     }
 
+    /// Looks up a record. `TOUCH` selects whether that counts as an access for eviction.
     #[inline(always)]
-    fn find<const IS_USE: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
+    fn find<const TOUCH: bool>(&mut self, key: Key<'_>) -> Result<Option<Record<'_>>, Error> {
         if self.is_in_overlay(key.bytes) {
             return self.read_overlay(key.bytes);
         }
@@ -109,20 +99,21 @@ impl Shard {
             self.prepare(key)?;
         }
         let (store, now) = (self.replicated.store_mut(), self.now);
-        match if IS_USE {
+        let lookup = if TOUCH {
             store.get(key.token, key.bytes, now)
         } else {
             store.peek(key.token, key.bytes, now)
-        } {
-            Lookup::Found(record) => Ok(Some(
-                RecordDecoder {
+        };
+        match lookup {
+            Lookup::Found(record) => {
+                let decoder = RecordDecoder {
                     effort: &self.effort,
                     changed: &self.changed,
                     has_seen_receipts: &self.has_seen_receipts,
                     now,
-                }
-                .decode(key.bytes, record),
-            )),
+                };
+                Ok(Some(decoder.decode(key.bytes, record)))
+            }
             Lookup::Absent => Ok(None),
             Lookup::OnDisk | Lookup::Unknown => Err(self.missing.record(key.token, key.bytes)),
         }

@@ -124,20 +124,13 @@ impl Shard {
         }
     }
 
-    /// Permanently removes all records up to `version`.
-    ///
-    /// # Errors
-    ///
-    /// As [`Shard::set`].
+    /// Permanently removes all records up to `version`. Fails like [`Shard::set`].
     pub(crate) fn clear_through(&mut self, version: Version) -> Result<(), Error> {
         if self.replicated.store().cleared() >= version {
             return Ok(());
         }
-        let cleared = self.replicated.clear_through(version);
-        cleared.map_err(|refused| self.refused(refused))?;
-        if self.has_log {
-            self.on_write();
-        }
+        self.replicated.clear_through(version).map_err(|error| self.refused(error))?;
+        self.on_write();
         Ok(())
     }
 

@@ -14,6 +14,7 @@ impl Shard {
         self.clock.latest().max(self.replicated.store().version_max().timestamp)
     }
 
+    /// Lets the store delete obsolete files again.
     pub fn unpin(&mut self) {
         self.replicated.store_mut().unpin();
     }
@@ -25,8 +26,7 @@ impl Shard {
 
     /// Rolls the write-ahead log, so that all writes so far are in immutable files.
     pub fn roll(&mut self) -> Result<(), Error> {
-        let rolled = self.replicated.store_mut().roll();
-        rolled.map_err(|refused| self.refused(refused))
+        self.replicated.store_mut().roll().map_err(|error| self.refused(error))
     }
 
     /// Returns the names of the immutable files, or `None` if the store has no files. The reply is

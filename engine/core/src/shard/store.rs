@@ -12,7 +12,7 @@ use gridkv_storage::{
 };
 
 use super::missing::Missing;
-use super::{KEY_BYTES_MAX, Key, SMALL_VALUE_BYTES, Shard, parse_integer};
+use super::{KEY_BYTES_MAX, Key, Overlay, SMALL_VALUE_BYTES, Shard, parse_integer};
 use crate::account::WorkBudget;
 use crate::error::Error;
 use crate::wait::{Done, DurablePoint, HoldState, Wait, Waits};
@@ -23,6 +23,7 @@ const MISSING_BYTES_MAX: usize = 256 << 20;
 /// The largest scratch buffer that a shard keeps. Allocating one for each rewrite of a growing
 /// value would leave resident pages behind in every size class of the allocator.
 const SCRATCH_BYTES_MAX: usize = 4 << 20;
+const SMALL_SCRATCH_BYTES: usize = 128 << 10;
 
 /// The operations of commands. Keys carry the tokens that were computed to find the shard.
 #[doc(hidden)] // For drivers only; not part of the embedded API.
@@ -40,8 +41,7 @@ impl Shard {
             return self.uses_tracked(key);
         }
         let found = self.replicated.store_mut().get(key.token, key.bytes, self.now);
-        let is_present = is_present(found);
-        is_present.map_err(|OnDisk| self.missing.record(key.token, key.bytes))
+        is_present(found).map_err(|OnDisk| self.missing.record(key.token, key.bytes))
     }
 
     /// [`Shard::uses`] for when a client may cache the result, which must then be invalidated when
@@ -163,12 +163,6 @@ impl Shard {
         self.apply(key.token, deletion(key))
     }
 
-    /// Deletes a key if its value still has `version`. Returns true if it was deleted.
-    pub(crate) fn remove_version(&mut self, key: Key<'_>, version: Version) -> Result<bool, Error> {
-        let is_match = self.version_of(key)? == Some(version);
-        if is_match { self.remove(key) } else { Ok(false) }
-    }
-
     /// Returns the version of the key's value, without loading it. Does not count as an access.
     pub fn version_of(&mut self, key: Key<'_>) -> Result<Option<Version>, Error> {
         if self.is_in_overlay(key.bytes) {
@@ -208,49 +202,31 @@ impl Shard {
         if expires_at.is_some_and(|time| time <= self.now) {
             return self.remove(key);
         }
-        let mut scratch = std::mem::take(&mut self.scratch);
-        scratch.clear();
-        let found = self.inspect(key).map(|found| {
-            let value = found.map(|record| record.value);
-            scratch.extend_from_slice(value.unwrap_or_default());
-            found.map(|record| record.value_type)
-        });
-        let result = match found {
-            Ok(Some(value_type)) => self.write_as(key, value_type, &scratch, expires_at),
-            other => other.map(|_| false),
-        };
-        self.keep_scratch(scratch);
-        result
+        self.with_scratch(|shard, scratch| {
+            let Some(record) = shard.inspect(key)? else { return Ok(false) };
+            let value_type = record.value_type;
+            scratch.extend_from_slice(record.value);
+            shard.write_as(key, value_type, scratch, expires_at)
+        })
     }
 
-    /// Rewrites a value in the scratch buffer, keeping its expiry. `change` receives the value,
-    /// which is empty if the key is absent, and returns whether to write it.
+    /// Rewrites a string, keeping its expiry. `change` receives a copy of the value and whether the
+    /// key exists. It returns whether to write the copy back, and the caller's result.
     pub(crate) fn rewrite<T, E: From<Error>>(
         &mut self,
         key: Key<'_>,
         change: impl FnOnce(&mut Vec<u8>, bool) -> Result<(bool, T), E>,
     ) -> Result<T, E> {
-        let mut scratch = std::mem::take(&mut self.scratch);
-        scratch.clear();
-        let result = self.rewrite_in(&mut scratch, key, change);
-        self.keep_scratch(scratch);
-        result
-    }
-
-    fn rewrite_in<T, E: From<Error>>(
-        &mut self,
-        scratch: &mut Vec<u8>,
-        key: Key<'_>,
-        change: impl FnOnce(&mut Vec<u8>, bool) -> Result<(bool, T), E>,
-    ) -> Result<T, E> {
-        let current = self.read(key)?;
-        let expires_at = current.and_then(|record| record.expires_at);
-        scratch.extend_from_slice(current.map(|record| record.value).unwrap_or_default());
-        let (must_write, result) = change(scratch, current.is_some())?;
-        if must_write {
-            self.write(key, scratch, expires_at)?;
-        }
-        Ok(result)
+        self.with_scratch(|shard, scratch| {
+            let current = shard.read(key)?;
+            let expires_at = current.and_then(|record| record.expires_at);
+            scratch.extend_from_slice(current.map(|record| record.value).unwrap_or_default());
+            let (must_write, result) = change(scratch, current.is_some())?;
+            if must_write {
+                shard.write(key, scratch, expires_at)?;
+            }
+            Ok(result)
+        })
     }
 
     pub fn add(&mut self, key: Key<'_>, delta: i64) -> Result<i64, Error> {
@@ -278,45 +254,47 @@ impl Shard {
         mutation.version = self.clock.tick(self.now);
         match self.replicated.apply(key.token, &mutation, self.now) {
             Ok(Applied::Won { replaced }) => {
-                if self.has_log {
-                    self.on_write();
-                }
+                self.on_write();
                 Ok(replaced)
             }
             Ok(Applied::Superseded) => panic!("a new version supersedes all earlier ones"),
-            Err(refused) => Err(self.refused(refused)),
+            Err(error) => Err(self.refused(error)),
         }
     }
 
     /// Converts the store's rejection of a write into the caller's error.
-    pub(super) fn refused(&mut self, refused: gridkv_storage::Error) -> Error {
-        use gridkv_storage::Error as Refused;
-        match refused {
-            Refused::Busy(ticket) => self.missing.ticket(ticket),
-            Refused::DiskFull => Error::DiskFull,
-            Refused::LogFailed => Error::LogFailed,
-            Refused::OutOfMemory { used_bytes, max_bytes, needed_bytes } => {
+    pub(super) fn refused(&mut self, error: gridkv_storage::Error) -> Error {
+        use gridkv_storage::Error as StoreError;
+        match error {
+            StoreError::Busy(ticket) => self.missing.ticket(ticket),
+            StoreError::DiskFull => Error::DiskFull,
+            StoreError::LogFailed => Error::LogFailed,
+            StoreError::OutOfMemory { used_bytes, max_bytes, needed_bytes } => {
                 self.replicated.note_refused(needed_bytes);
                 Error::OutOfMemory { used_bytes, max_bytes }
             }
-            Refused::TooLarge { value_bytes, .. } => {
+            StoreError::TooLarge { value_bytes, .. } => {
                 Error::ValueTooLarge { bytes: value_bytes, max_bytes: self.value_bytes_max }
             }
         }
     }
 
     pub(crate) fn latest(&self) -> Version {
-        if let Some(version) = self.dry_run_version() {
-            return version;
+        if let Some(Overlay::DryRun(dry_run)) = &self.overlay {
+            return dry_run.version;
         }
         Version { timestamp: self.clock.latest(), node: NodeId(0) }
     }
 
-    /// Keeps the buffer for reuse. A buffer that has grown large is replaced by one of a fixed
-    /// size, whose pages become resident only when used.
-    pub(super) fn keep_scratch(&mut self, scratch: Vec<u8>) {
-        let is_reused = scratch.capacity() <= 128 << 10 || scratch.capacity() == SCRATCH_BYTES_MAX;
+    /// Runs `work` with the emptied scratch buffer. A buffer that has grown large is then replaced
+    /// by one of a fixed size, whose pages become resident only when used.
+    pub(super) fn with_scratch<T>(&mut self, work: impl FnOnce(&mut Self, &mut Vec<u8>) -> T) -> T {
+        let mut scratch = std::mem::take(&mut self.scratch);
+        scratch.clear();
+        let result = work(self, &mut scratch);
+        let is_reused = matches!(scratch.capacity(), 0..=SMALL_SCRATCH_BYTES | SCRATCH_BYTES_MAX);
         self.scratch = if is_reused { scratch } else { Vec::with_capacity(SCRATCH_BYTES_MAX) };
+        result
     }
 
     pub(crate) const fn effort(&self) -> &WorkBudget {
@@ -337,12 +315,13 @@ impl Shard {
         self.replicated.store().prefetch(tokens);
     }
 
-    /// Removes values that had expired by `until`.
+    /// Removes values that had expired by `cutoff`.
     pub(crate) fn collect_expired(&mut self, budget: usize, until: WallTime) -> usize {
         self.sweep_views();
         self.replicated.store_mut().collect_expired(budget, until)
     }
 
+    /// Visits about `budget` index slots in token order. Returns the token at which to resume.
     pub fn walk(
         &mut self,
         from: Token,
@@ -381,22 +360,22 @@ impl Shard {
         }
     }
 
+    /// Returns the store if it owns `key`. A transaction may have copied another shard's record,
+    /// without its access statistics.
+    fn owning_store(&self, key: Key<'_>) -> Option<&dyn gridkv_storage::Storage> {
+        if self.range.contains(key.token) { Some(self.replicated.store()) } else { None }
+    }
+
     pub(crate) fn idle_time(&self, key: Key<'_>) -> Option<Duration> {
-        // A transaction may have copied another shard's record, without its access statistics.
-        let is_own = self.range.contains(key.token);
-        is_own.then(|| self.replicated.store().idle_time(key.token, key.bytes, self.now)).flatten()
+        self.owning_store(key)?.idle_time(key.token, key.bytes, self.now)
     }
 
     pub(crate) fn frequency(&self, key: Key<'_>) -> Option<u8> {
-        let is_own = self.range.contains(key.token);
-        is_own.then(|| self.replicated.store().frequency(key.token)).flatten()
+        self.owning_store(key)?.frequency(key.token)
     }
 
     pub fn record_bytes(&self, key: Key<'_>) -> Option<u64> {
-        let is_own = self.range.contains(key.token);
-        is_own
-            .then(|| self.replicated.store().record_bytes(key.token, key.bytes, self.now))
-            .flatten()
+        self.owning_store(key)?.record_bytes(key.token, key.bytes, self.now)
     }
 
     pub(crate) fn value_bytes_max(&self) -> usize {
@@ -405,12 +384,8 @@ impl Shard {
 
     pub(crate) fn clear(&mut self) -> Result<(), Error> {
         let version = self.clock.tick(self.now);
-        if let Err(error) = self.replicated.clear(version) {
-            return Err(self.refused(error));
-        }
-        if self.has_log {
-            self.on_write();
-        }
+        self.replicated.clear(version).map_err(|error| self.refused(error))?;
+        self.on_write();
         Ok(())
     }
 
@@ -433,11 +408,8 @@ impl Shard {
     /// cannot be retried, loads the value synchronously.
     pub(super) fn prepare(&mut self, key: Key<'_>) -> Result<(), Error> {
         self.hold_for(key);
-        if self.reads_now {
-            let found = self.replicated.store().peek(key.token, key.bytes, self.now);
-            if matches!(found, Lookup::OnDisk | Lookup::Unknown) {
-                self.read_now(key)?;
-            }
+        if self.reads_now && self.is_on_disk(key) {
+            self.read_now(key)?;
         }
         Ok(())
     }
@@ -475,7 +447,12 @@ impl Shard {
         }
     }
 
+    /// Holds this call's reply until its writes have the requested durability.
+    #[inline]
     pub(super) fn on_write(&mut self) {
+        if !self.has_log {
+            return;
+        }
         self.appended = self.replicated.store().appended();
         if self.write_durability == Durability::Commit {
             if self.store_durability != Durability::Commit {
@@ -492,13 +469,6 @@ impl Shard {
         let result = work(self);
         let hold = self.take_hold();
         self.missing.is_empty().then_some(Done { result, hold })
-    }
-
-    /// Holds this call's reply until its writes are durable, whichever attempt made them.
-    pub(crate) fn hold_written(&mut self) {
-        if self.has_log {
-            self.on_write();
-        }
     }
 
     /// Holds this call's reply until all earlier writes are durable.
@@ -546,7 +516,8 @@ impl Shard {
 
     /// Cleans up after a call has panicked: drops its buffered writes and its waits.
     pub fn abandon(&mut self) {
-        (self.overlay, self.tag) = (None, None);
+        self.overlay = None;
+        self.tag = None;
         self.write_durability = self.durability;
         self.hold = None;
         self.end_reading();

@@ -52,7 +52,8 @@ impl Shard {
     ///
     /// As [`Shard::get`].
     pub fn get_aligned(&mut self, key: &[u8]) -> Result<Option<&[u8]>, Error> {
-        let (key, mut buffer) = (self.checked_key(key)?, self.take_buffer());
+        let key = self.checked_key(key)?;
+        let mut buffer = self.take_buffer();
         let found = self.read(key)?.map(|it| std::ptr::eq(align(it.value, &mut buffer), it.value));
         self.aligned = buffer;
         match found {
@@ -90,7 +91,9 @@ impl Shard {
         key: &[u8],
         change: impl FnOnce(Current<'_>) -> (Update, T),
     ) -> Result<T, Error> {
-        let (key, now, mut buffer) = (self.checked_key(key)?, self.now, self.take_buffer());
+        let key = self.checked_key(key)?;
+        let now = self.now;
+        let mut buffer = self.take_buffer();
         let record = self.read(key)?;
         let value = record.map(|record| align(record.value, &mut buffer));
         let current = Current { value, expires_at: record.and_then(|it| it.expires_at), now };
@@ -99,12 +102,7 @@ impl Shard {
             Update::Keep => {}
             Update::Delete => drop(self.remove(key)?),
             Update::Set(new, expiry) => {
-                let expires_at = match expiry {
-                    Expiry::Never => None,
-                    Expiry::Keep => current.expires_at,
-                    Expiry::After(duration) => Some(now + duration),
-                    Expiry::At(time) => Some(time),
-                };
+                let expires_at = expiry.resolve(now, current.expires_at);
                 if (Some(&new[..]), expires_at) != (value, current.expires_at) {
                     self.write_or_remove(key, &new, expires_at)?;
                 }

@@ -45,14 +45,15 @@ impl Shard {
         let Some(views) = self.views.as_ref().filter(|it| it.borrow().has_keys()) else {
             return Ok(());
         };
-        let (store, mut next, mut tickets) =
-            (self.replicated.store_mut(), Some(Token::MIN), Vec::new());
+        let store = self.replicated.store_mut();
+        let mut next = Some(Token::MIN);
+        let mut tickets = Vec::new();
         while let Some(from) = next {
-            // Include keys that have already expired, because the listener must be notified of
-            // them.
-            match store.walk(from, LOADED_SLOTS, WallTime::EPOCH, &mut |it| {
-                views.borrow_mut().insert(it.token, it.key, it.expires_at);
-            }) {
+            // Include expired keys, because the listener must be notified of them.
+            let step = store.walk(from, LOADED_SLOTS, WallTime::EPOCH, &mut |entry| {
+                views.borrow_mut().insert(entry.token, entry.key, entry.expires_at);
+            });
+            match step {
                 Step::Done(resume_at) => {
                     tickets.drain(..).for_each(|ticket| store.release(ticket));
                     next = resume_at;

@@ -33,11 +33,8 @@ impl Commit {
         self.done_count > 0
     }
 
-    /// Applies the writes, resuming where the last call stopped.
-    ///
-    /// # Errors
-    ///
-    /// As [`Shard::set`]. After [`Error::Busy`], call it again.
+    /// Applies the writes. Fails like [`Shard::set`]. After [`Error::Busy`], the next call resumes
+    /// where this one stopped.
     pub(crate) fn resume(&mut self, shards: &mut Shards) -> Result<(), Error> {
         if self.is_flush {
             for shard in shards.iter_mut().skip(self.done_count) {
@@ -77,17 +74,15 @@ impl Commit {
     fn admit(&self, shards: &mut Shards) -> Result<ByShard<'_>, Error> {
         if shards.have_logs() {
             // Some stores must read from disk to know whether a key exists.
-            for_all(&self.writes, |it| {
-                shards.of(it.token).has(Key { bytes: &it.key, token: it.token })
+            for_all(&self.writes, |write| {
+                shards.of(write.token).has(Key { bytes: &write.key, token: write.token })
             })?;
         }
-        let stamp = |shard: &mut Shard| shard.stamp(&self.writes);
-        let by_shard: ByShard<'_> = shards.iter_mut().map(stamp).collect();
+        let by_shard: ByShard<'_> = shards.iter_mut().map(|it| it.stamp(&self.writes)).collect();
         let admit = if self.is_prepared { Shard::readmit } else { Shard::admit };
-        shards
-            .iter_mut()
-            .zip(&by_shard)
-            .try_for_each(|(shard, mutations)| admit(shard, mutations))?;
+        for (shard, mutations) in shards.iter_mut().zip(&by_shard) {
+            admit(shard, mutations)?;
+        }
         Ok(by_shard)
     }
 
@@ -96,10 +91,9 @@ impl Commit {
     fn admit_and_apply(&self, shards: &mut Shards) -> Result<usize, Error> {
         let by_shard = self.admit(shards)?;
         if shards.have_logs() || writes_per_tick(&self.writes) == self.writes.len() {
-            shards
-                .iter_mut()
-                .zip(&by_shard)
-                .for_each(|(shard, mutations)| shard.apply_all(mutations));
+            for (shard, mutations) in shards.iter_mut().zip(&by_shard) {
+                shard.apply_all(mutations);
+            }
             shards.effort().add(self.writes.iter().map(cost).sum());
             return Ok(self.writes.len());
         }

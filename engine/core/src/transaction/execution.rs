@@ -208,13 +208,11 @@ impl Execution {
         Some((stop.core, stop.branch.take()?))
     }
 
-    /// Copies the records of this core. Records on disk are requested together.
-    ///
-    /// # Errors
-    ///
-    /// After [`Error::Busy`], call it again.
+    /// Copies the records of this core. Records on disk are requested together. After
+    /// [`Error::Busy`], call it again.
     pub(crate) fn copy(&mut self, core: usize, shards: &mut Shards) -> Result<(), Failure> {
-        let (range, mut is_complete) = (self.stop(core).keys.clone(), true);
+        let range = self.stop(core).keys.clone();
+        let mut is_complete = true;
         let mut uncopied = self.keys[range].iter_mut().filter(|key| !key.is_copied);
         for key in &mut uncopied {
             let shard = shards.of(key.found.token);
@@ -234,11 +232,8 @@ impl Execution {
         if is_complete { Ok(()) } else { Err(Error::Busy.into()) }
     }
 
-    /// Runs the requests on the copied records and distributes the writes to their cores.
-    ///
-    /// # Errors
-    ///
-    /// After [`Error::Busy`], call it again.
+    /// Runs the requests on the copied records and distributes the writes to their cores. After
+    /// [`Error::Busy`], call it again.
     pub(crate) fn run(&mut self, shards: &mut Shards) -> Result<(), Failure> {
         if self.access == Access::Any {
             return Ok(());
@@ -287,7 +282,6 @@ impl Execution {
             && self.stops.iter().filter(|stop| !stop.commit.writes.is_empty()).count() > 1
     }
 
-    /// Returns the bytes of the values copied or written.
     pub(crate) const fn value_bytes(&self) -> usize {
         self.value_bytes
     }

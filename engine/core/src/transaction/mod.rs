@@ -5,7 +5,7 @@
 //! two-phase locking (Eswaran et al., "The notions of consistency and predicate locks", 1976):
 //!
 //! ```text
-//!   lock and copy, core by core -> run once on the copies -> write and unlock on all cores -> reply
+//!   lock and copy, core by core -> run once on the copies -> write and unlock -> reply
 //! ```
 //!
 //! In a cluster, only a single-key transaction is atomic. See
@@ -130,8 +130,9 @@ impl Transaction {
     pub fn of_multi() -> Self {
         // Preallocate for a typical transaction, because growing the buffers would cost more than
         // running it.
-        let (bytes, ends, requests) =
-            (Vec::with_capacity(1_024), Vec::with_capacity(32), Vec::with_capacity(16));
+        let bytes = Vec::with_capacity(1_024);
+        let ends = Vec::with_capacity(32);
+        let requests = Vec::with_capacity(16);
         Self { bytes, ends, requests, is_multi: true, ..Self::default() }
     }
 
@@ -142,22 +143,16 @@ impl Transaction {
         transaction
     }
 
-    /// Adds a request. `command` is the command to run, and `named` is the one that the client
-    /// sent.
+    /// Adds a request. `command` is the command to run, and `original` the one the client sent.
     pub fn push(&mut self, command: &'static Command, named: &'static Command, words: &[&[u8]]) {
         for arg in words {
             self.bytes.extend_from_slice(arg);
             self.ends.push(self.bytes.len());
         }
-        self.requests.push(QueuedCommand {
-            command,
-            named,
-            args_end: self.ends.len(),
-            reply: None,
-        });
+        let args_end = self.ends.len();
+        self.requests.push(QueuedCommand { command, named, args_end, reply: None });
     }
 
-    /// Returns true if any request runs a script.
     pub(crate) fn has_scripts(&self) -> bool {
         self.requests.iter().any(|request| request.command.is_script())
     }
@@ -248,10 +243,8 @@ impl Transaction {
 
     /// Runs the transaction, resuming from `progress`, which also receives the reply.
     ///
-    /// # Errors
-    ///
-    /// [`Error::Busy`] if it must continue later, because a record is on disk or the work budget is
-    /// exhausted. [`Error::TransactionOutOfMemory`] aborts the transaction.
+    /// [`Error::Busy`] means that it must continue later, because a record is on disk or the work
+    /// budget is exhausted. [`Error::TransactionOutOfMemory`] aborts it.
     pub(crate) fn resume<'s>(
         &'s self,
         scope: TransactionScope<'s>,
@@ -272,14 +265,16 @@ impl Transaction {
             Reply::new(out, self.protocol).array(self.request_count());
         }
         let first = *next;
-        (scope.memo, scope.published) = (std::mem::take(memo), std::mem::take(published));
+        scope.memo = std::mem::take(memo);
+        scope.published = std::mem::take(published);
         while *next < self.request_count() {
             let must_pause = *next > first && scope.must_pause();
-            if let Err(error) =
-                if must_pause { Err(Error::Busy) } else { self.run_request(*next, scope, out) }
-            {
-                (*memo, *published) = (scope.take_memo(), std::mem::take(&mut scope.published));
-                return Err(error);
+            let result =
+                if must_pause { Err(Error::Busy) } else { self.run_request(*next, scope, out) };
+            if result.is_err() {
+                *memo = scope.take_memo();
+                *published = std::mem::take(&mut scope.published);
+                return result;
             }
             *next += 1;
         }

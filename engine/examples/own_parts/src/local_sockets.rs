@@ -25,7 +25,7 @@ fn name(purpose: &str, address: SocketAddr, number: u64) -> io::Result<SocketAdd
 }
 
 /// Extracts the node's address from a socket name.
-fn address_in(name: Option<SocketAddrAny>) -> Option<SocketAddr> {
+fn parse_address(name: Option<SocketAddrAny>) -> Option<SocketAddr> {
     let name = SocketAddrUnix::try_from(name?).ok()?;
     let text = std::str::from_utf8(name.abstract_name()?).ok()?;
     text.split(' ').nth(2)?.parse().ok()
@@ -40,27 +40,31 @@ fn bind(kind: SocketType, name: &SocketAddrUnix) -> io::Result<OwnedFd> {
 
 /// Binds the stream listener and the datagram socket of a node.
 pub(crate) fn open(options: &Options) -> io::Result<Endpoint> {
-    let own = options.address;
-    let listener = bind(SocketType::STREAM, &name("listens", own, 0)?)?;
+    let local = options.address;
+    let listener = bind(SocketType::STREAM, &name("listens", local, 0)?)?;
     rustix::net::listen(&listener, BACKLOG)?;
-    let datagrams = bind(SocketType::DGRAM, &name("datagrams", own, 0)?)?;
+    let datagrams = bind(SocketType::DGRAM, &name("datagrams", local, 0)?)?;
     Ok(Endpoint {
-        streams: Arc::new(Local { own, listener: Arc::new(listener), dialled: AtomicU64::new(0) }),
+        streams: Arc::new(LocalStreams {
+            local,
+            listener: Arc::new(listener),
+            dial_count: AtomicU64::new(0),
+        }),
         datagrams: Box::new(LocalDatagrams(Arc::new(datagrams))),
     })
 }
 
-struct Local {
-    own: SocketAddr,
+struct LocalStreams {
+    local: SocketAddr,
     listener: Arc<OwnedFd>,
-    dialled: AtomicU64,
+    dial_count: AtomicU64,
 }
 
-impl Streams for Local {
+impl Streams for LocalStreams {
     fn dial(&self, address: SocketAddr) -> io::Result<Dialled> {
         // The peer learns the address of this node from the socket name.
-        let number = self.dialled.fetch_add(1, Ordering::Relaxed);
-        let socket = bind(SocketType::STREAM, &name("dials", self.own, number)?)?;
+        let number = self.dial_count.fetch_add(1, Ordering::Relaxed);
+        let socket = bind(SocketType::STREAM, &name("dials", self.local, number)?)?;
         // A Unix-domain connect succeeds or fails immediately.
         rustix::net::connect(&socket, &name("listens", address, 0)?)?;
         Ok(Dialled { socket: Arc::new(socket), ready: Interest::Writable })
@@ -78,7 +82,7 @@ impl Streams for Local {
         let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
         match rustix::net::acceptfrom_with(&self.listener, flags) {
             // A peer without a well-formed socket name is not a node, so drop it.
-            Ok((socket, peer)) => Ok(address_in(peer).map(|address| (socket, address))),
+            Ok((socket, peer)) => Ok(parse_address(peer).map(|address| (socket, address))),
             Err(Errno::AGAIN | Errno::INTR) => Ok(None),
             Err(error) => Err(error.into()),
         }
@@ -96,7 +100,7 @@ impl Datagrams for LocalDatagrams {
         loop {
             let (len, _, sender) =
                 rustix::net::recvfrom(&*self.0, &mut *buffer, RecvFlags::DONTWAIT).ok()?;
-            if let Some(address) = address_in(sender) {
+            if let Some(address) = parse_address(sender) {
                 return Some((len, address));
             }
         }
@@ -104,8 +108,7 @@ impl Datagrams for LocalDatagrams {
 
     fn send(&self, to: SocketAddr, bytes: &[u8]) {
         // Datagrams are unreliable, so send errors are ignored.
-        let _ = name("datagrams", to, 0).and_then(|to| {
-            Ok(rustix::net::sendto(&*self.0, bytes, SendFlags::DONTWAIT, &to)?)
-        });
+        let _ = name("datagrams", to, 0)
+            .and_then(|to| Ok(rustix::net::sendto(&*self.0, bytes, SendFlags::DONTWAIT, &to)?));
     }
 }

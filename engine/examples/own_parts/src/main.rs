@@ -16,7 +16,7 @@ use counted::{Counted, Counts};
 
 /// Opens a node with both custom components. In production each node is a separate process.
 fn open(
-    place: &Path,
+    root: &Path,
     number: u8,
     counts: &Arc<Counts>,
 ) -> Result<Engine, Box<dyn std::error::Error>> {
@@ -35,13 +35,13 @@ fn open(
         .cluster(address(number));
     // The first node bootstraps the cluster.
     let builder = if number == 1 { builder } else { builder.join([address(1)]) };
-    Ok(builder.data(place.join(number.to_string())).open()?)
+    Ok(builder.data(root.join(number.to_string())).open()?)
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let place = std::env::temp_dir().join(format!("own-parts-{}", std::process::id()));
+    let root = std::env::temp_dir().join(format!("own-parts-{}", std::process::id()));
     let counts: Vec<Arc<Counts>> = (0..3).map(|_| Arc::default()).collect();
-    let nodes = (1..=3).zip(&counts).map(|(number, counts)| open(&place, number, counts));
+    let nodes = (1..=3).zip(&counts).map(|(number, counts)| open(&root, number, counts));
     let nodes = nodes.collect::<Result<Vec<_>, _>>()?;
     for node in &nodes {
         node.handle().blocking().wait_ready()?;
@@ -60,7 +60,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("node {number}: {writes} writes of {bytes} bytes");
     }
     nodes.into_iter().rev().try_for_each(Engine::shutdown)?;
-    std::fs::remove_dir_all(place)?;
+    std::fs::remove_dir_all(root)?;
     Ok(())
 }
 

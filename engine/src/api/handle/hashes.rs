@@ -12,6 +12,8 @@ use super::{Handle, KeyWork};
 /// A missing key behaves as an empty hash. [`Handle::delete`] and [`Handle::expire`] apply to the
 /// entire hash. In a cluster, every write goes through consensus regardless of the handle's
 /// consistency level; reads use that level.
+///
+/// Reads fail like [`HashHandle::get`], and writes like [`HashHandle::set`].
 #[derive(Clone, Debug)]
 pub struct HashHandle {
     handle: Handle,
@@ -61,17 +63,10 @@ impl HashHandle {
     }
 
     /// Returns the names and values of all fields.
-    ///
-    /// # Errors
-    ///
-    /// As [`HashHandle::get`].
     pub async fn all(&self) -> Result<FieldMap, Error> {
         let all = |shard: &mut Shard, key: &[u8]| {
-            Ok(shard
-                .hash(key)
-                .all()?
-                .map(|(name, value)| (name.to_vec(), value.to_vec()))
-                .collect())
+            let to_owned = |(name, value): (&[u8], &[u8])| (name.to_vec(), value.to_vec());
+            Ok(shard.hash(key).all()?.map(to_owned).collect())
         };
         self.handle.on_owner(Access::Read, self.key.clone(), all).await
     }
@@ -90,10 +85,6 @@ impl HashHandle {
     }
 
     /// Sets multiple fields atomically. Returns the number of new fields.
-    ///
-    /// # Errors
-    ///
-    /// As [`HashHandle::set`].
     pub async fn set_all(
         &self,
         fields: impl IntoIterator<Item = (impl Into<Vec<u8>>, impl Into<Vec<u8>>)>,
@@ -110,15 +101,10 @@ impl HashHandle {
     }
 
     /// Removes a field, and the key if it was the last one. Returns true if the field existed.
-    ///
-    /// # Errors
-    ///
-    /// As [`HashHandle::set`].
     pub async fn delete(&self, field: impl AsRef<[u8]>) -> Result<bool, Error> {
         let field = field.as_ref().to_vec();
-        let hooks = self
-            .handle
-            .as_command(|| Some(equivalent::delete_field(&self.key, &field)), equivalent::flag);
+        let arguments = || Some(equivalent::delete_field(&self.key, &field));
+        let hooks = self.handle.as_command(arguments, equivalent::flag);
         let work = self.write_work(field.len());
         let delete = move |shard: &mut Shard, key: &[u8]| shard.hash(key).delete(&field);
         self.handle.on_owner_with(work, delete, hooks).await
@@ -133,14 +119,13 @@ impl HashHandle {
     pub async fn increment(&self, field: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         let field = field.as_ref().to_vec();
         let arguments = || Some(equivalent::increment_field(&self.key, &field, delta));
-        let (hooks, work) =
-            (self.handle.as_command(arguments, equivalent::integer), self.write_work(field.len()));
+        let hooks = self.handle.as_command(arguments, equivalent::integer);
+        let work = self.write_work(field.len());
         let add = move |shard: &mut Shard, key: &[u8]| shard.hash(key).increment(&field, delta);
         self.handle.on_owner_with(work, add, hooks).await
     }
 
-    /// Describes a write to this hash with `bytes` of payload.
     fn write_work(&self, bytes: usize) -> KeyWork {
-        KeyWork { access: Access::Write, key: self.key.clone(), bytes }
+        KeyWork::write(self.key.clone(), bytes)
     }
 }

@@ -30,23 +30,33 @@ use gridkv_storage::{LogStats, Stats};
 use crate::api::closure;
 use crate::backup::snapshot::{self, SnapshotError, SnapshotInfo};
 use crate::runtime::mailbox::{CallTarget, Message};
-use crate::runtime::node::CONTROL_CORE;
-use crate::runtime::node::Node;
+use crate::runtime::node::{CONTROL_CORE, Node};
 use crate::runtime::spin;
 use crate::runtime::state::CoreState;
 use crate::runtime::tasks::check_yielding;
 
-/// The key of a call, its access mode, and the payload bytes that the call holds.
-pub(crate) struct KeyWork {
-    pub(crate) access: Access,
-    pub(crate) key: Vec<u8>,
-    pub(crate) bytes: usize,
+/// A single-key call, as seen by the core's scheduler.
+struct KeyWork {
+    access: Access,
+    key: Vec<u8>,
+    /// The size of the payload that the call holds in addition to its key.
+    bytes: usize,
+}
+
+impl KeyWork {
+    fn write(key: Vec<u8>, bytes: usize) -> Self {
+        Self { access: Access::Write, key, bytes }
+    }
 }
 
 /// A handle to an open engine. Cloning is cheap, and all clones on all threads use the same engine.
 ///
 /// A handle does not keep its [`Engine`](crate::Engine) open. Once the engine is shut down or
 /// dropped, every call fails with [`Error::Closed`].
+///
+/// # Errors
+///
+/// Unless a method says otherwise, reads fail like [`Handle::get`] and writes like [`Handle::set`].
 #[derive(Clone)]
 pub struct Handle {
     node: Arc<Node>,
@@ -70,7 +80,7 @@ impl Handle {
     /// Creates a handle for client commands. A command that has started is not interrupted when the
     /// node begins to shut down.
     pub(crate) fn for_command(node: &Arc<Node>) -> Self {
-        Self { node: Arc::clone(node), survives_shutdown: true, level: Level::Quorum }
+        Self { survives_shutdown: true, ..Self::new(node) }
     }
 
     /// Returns a handle that uses this consistency level in a cluster. Read-modify-write calls are
@@ -99,18 +109,13 @@ impl Handle {
     /// written.
     pub async fn set(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<(), Error> {
         let value = value.into();
-        let bytes = value.len();
+        let request = KeyWork::write(key.as_ref().to_vec(), value.len());
         let set = move |shard: &mut Shard, key: &[u8]| shard.set(key, &value);
-        let header = KeyWork { access: Access::Write, key: key.as_ref().to_vec(), bytes };
-        self.on_owner_with(header, set, ReplicationHooks::default()).await
+        self.on_owner_with(request, set, ReplicationHooks::default()).await
     }
 
     /// Sets `key` to a value with the expiry in `options`, if the condition in `options` holds. The
     /// check and the write are atomic.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn set_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -125,14 +130,10 @@ impl Handle {
             ..self.as_command(words, equivalent::outcome)
         };
         let set = move |shard: &mut Shard, key: &[u8]| shard.set_with(key, &value, &options);
-        self.on_owner_with(KeyWork { access: Access::Write, key, bytes }, set, hooks).await
+        self.on_owner_with(KeyWork::write(key, bytes), set, hooks).await
     }
 
     /// Writes `value` only if the key's current version is `version`. Keeps the key's expiry.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn compare_and_set(
         &self,
         key: impl AsRef<[u8]>,
@@ -140,12 +141,8 @@ impl Handle {
         value: impl Into<Vec<u8>>,
     ) -> Result<SetOutcome, Error> {
         let condition = Condition::Version(version);
-        self.set_with(
-            key,
-            value,
-            SetOptions::default().with_condition(condition).with_expiry(Expiry::Keep),
-        )
-        .await
+        let options = SetOptions::default().with_condition(condition).with_expiry(Expiry::Keep);
+        self.set_with(key, value, options).await
     }
 
     /// Deletes `key`. Returns true if it existed.
@@ -154,18 +151,13 @@ impl Handle {
     ///
     /// As [`Handle::get`]. With on-disk storage, also [`Error::DiskFull`] and [`Error::LogFailed`].
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
-        let delete = |shard: &mut Shard, key: &[u8]| shard.delete(key);
         let key = key.as_ref().to_vec();
         let hooks = self.as_command(|| Some(equivalent::delete(&key)), equivalent::flag);
-        self.on_owner_with(KeyWork { access: Access::Write, key, bytes: 0 }, delete, hooks).await
+        self.on_owner_with(KeyWork::write(key, 0), Shard::delete, hooks).await
     }
 
     /// Atomically returns the value of `key` and sets its expiry, for example to implement sliding
     /// session expiry.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn get_and_expire(
         &self,
         key: impl AsRef<[u8]>,
@@ -181,28 +173,18 @@ impl Handle {
         let key = key.as_ref().to_vec();
         let words = || equivalent::get_and_expire(&key, expiry);
         let hooks = self.as_command(words, equivalent::value);
-        self.on_owner_with(KeyWork { access: Access::Write, key, bytes: 0 }, get_and_touch, hooks)
-            .await
+        self.on_owner_with(KeyWork::write(key, 0), get_and_touch, hooks).await
     }
 
     /// Atomically deletes `key` and returns its value. Of several concurrent callers, only one gets
     /// the value.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn take(&self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>, Error> {
-        let take = |shard: &mut Shard, key: &[u8]| shard.take(key);
         let key = key.as_ref().to_vec();
         let hooks = self.as_command(|| Some(equivalent::take(&key)), equivalent::value);
-        self.on_owner_with(KeyWork { access: Access::Write, key, bytes: 0 }, take, hooks).await
+        self.on_owner_with(KeyWork::write(key, 0), Shard::take, hooks).await
     }
 
     /// Deletes `key` only if its current version is `version`. Returns true if it was deleted.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn compare_and_delete(
         &self,
         key: impl AsRef<[u8]>,
@@ -214,10 +196,6 @@ impl Handle {
 
     /// Appends to the value of `key`, creating the key if it does not exist. Returns the new length
     /// in bytes.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn append(
         &self,
         key: impl AsRef<[u8]>,
@@ -228,7 +206,7 @@ impl Handle {
         let words = || Some(equivalent::append(&key, &suffix));
         let hooks = self.as_command(words, equivalent::length);
         let append = move |shard: &mut Shard, key: &[u8]| shard.append(key, &suffix);
-        self.on_owner_with(KeyWork { access: Access::Write, key, bytes }, append, hooks).await
+        self.on_owner_with(KeyWork::write(key, bytes), append, hooks).await
     }
 
     /// Adds `delta` to the decimal integer stored at `key` and returns the new value. A missing key
@@ -242,19 +220,15 @@ impl Handle {
         let key = key.as_ref().to_vec();
         let words = || Some(equivalent::increment(&key, delta));
         let hooks = self.as_command(words, equivalent::integer);
-        self.on_owner_with(KeyWork { access: Access::Write, key, bytes: 0 }, add, hooks).await
+        self.on_owner_with(KeyWork::write(key, 0), add, hooks).await
     }
 
     /// Sets or removes the expiry of `key`. Returns true if the key exists.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn expire(&self, key: impl AsRef<[u8]>, expiry: Expiry) -> Result<bool, Error> {
         let expire = move |shard: &mut Shard, key: &[u8]| shard.expire(key, expiry);
         let key = key.as_ref().to_vec();
         let hooks = self.as_command(|| equivalent::expire(&key, expiry), equivalent::flag);
-        self.on_owner_with(KeyWork { access: Access::Write, key, bytes: 0 }, expire, hooks).await
+        self.on_owner_with(KeyWork::write(key, 0), expire, hooks).await
     }
 
     /// Like [`Handle::run_on_all`], but also allowed in a cluster, where it sees only the local
@@ -291,10 +265,6 @@ impl Handle {
     }
 
     /// Returns storage counters and sizes, summed over all shards.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get`].
     pub async fn stats(&self) -> Result<Stats, Error> {
         let mut total = Stats::default();
         for stats in self.on_all_shards(Access::Local, |shard| shard.stats()).await? {
@@ -305,10 +275,6 @@ impl Handle {
 
     /// Returns write-ahead log counters and sizes, summed over all shards, or `None` if the backend
     /// has no log.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get`].
     pub async fn log_stats(&self) -> Result<Option<LogStats>, Error> {
         let mut total = None;
         let all = self.on_all_shards(Access::Local, |shard| shard.log_stats()).await?;
@@ -344,7 +310,7 @@ impl Handle {
         }
         self.transact(0, Core::flush).await.map(drop).map_err(|failure| match failure {
             Failure::Store(error) => error,
-            other => unreachable!("only a store refuses a flush: {other}"),
+            other => unreachable!("a flush fails only with a storage error: {other}"),
         })
     }
 
@@ -424,7 +390,7 @@ impl Handle {
         ReplicationHooks { stamp: None, equivalent: words.map(|words| Equivalent { words, read }) }
     }
 
-    /// Like [`Handle::on_owner`], for work that holds `bytes` of payload in addition to the key.
+    /// Like [`Handle::on_owner`], with a payload size and replication hooks.
     async fn on_owner_with<T: Send + 'static>(
         &self,
         KeyWork { access, key, bytes }: KeyWork,
@@ -450,8 +416,7 @@ impl Handle {
         core: usize,
         work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
-        let result_receiver = self.start_retry_on(core, work).await?;
-        self.wait_for(result_receiver).await.map_err(|_| Error::Interrupted)?
+        self.wait_for(self.start_retry_on(core, work).await?).await?
     }
 
     /// Posts retryable `work` to a core and returns the receiver of its result.
@@ -459,7 +424,7 @@ impl Handle {
         &self,
         core: usize,
         work: impl FnMut(&mut Shards) -> Result<T, Error> + Send + 'static,
-    ) -> Result<oneshot::AsyncReceiver<Result<T, Error>>, Error> {
+    ) -> Result<JobResult<T>, Error> {
         let (job, result_receiver) = repeatable(work);
         self.post(core, Message::Job(job)).await?;
         Ok(result_receiver)
@@ -471,27 +436,12 @@ impl Handle {
         core: usize,
         work: impl FnOnce(&mut Shards) -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let result_receiver = self.start_on_shards(core, Access::Local, work).await?;
-        self.wait_for(result_receiver).await.map_err(|_| Error::Interrupted)?
+        self.wait_for(self.start_on_shards(core, Access::Local, work).await?).await?
     }
 
     /// Waits for a result from a core, spinning first if configured. See `spin::wait_for`.
-    pub(crate) fn wait_for<F: Future + Unpin>(
-        &self,
-        result_receiver: F,
-    ) -> impl Future<Output = F::Output> {
-        spin::wait_for(self.node.config.idle, result_receiver)
-    }
-
-    /// Like [`Handle::on_shards`], for work that may access any key. It waits until no key is
-    /// locked.
-    async fn on_any_key<T: Send + 'static>(
-        &self,
-        core: usize,
-        work: impl FnOnce(&mut Shards) -> T + Send + 'static,
-    ) -> Result<T, Error> {
-        let result_receiver = self.start_on_shards(core, Access::Any, work).await?;
-        self.wait_for(result_receiver).await.map_err(|_| Error::Interrupted)?
+    pub(crate) async fn wait_for<T>(&self, reply: oneshot::AsyncReceiver<T>) -> Result<T, Error> {
+        spin::wait_for(self.node.config.idle, reply).await.map_err(|_| Error::Interrupted)
     }
 
     /// Posts `work` to a core and returns the receiver of its result.

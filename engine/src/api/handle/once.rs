@@ -1,13 +1,18 @@
 //! Idempotent calls, which take effect once however often they are retried.
 
-use gridkv_core::error::Error;
-use gridkv_core::job::{Access, ReplicationHooks};
+use gridkv_core::error::{Error, OnceRefusal};
+use gridkv_core::job::ReplicationHooks;
 use gridkv_core::shard::{Current, RequestId, SetOptions, SetOutcome, Shard, Update};
 
 use super::{Handle, KeyWork};
 use crate::api::closure;
 
 /// A handle for calls with an idempotency ID. See [`Handle::once`].
+///
+/// # Errors
+///
+/// Each method fails like its counterpart on [`Handle`], or with [`Error::Once`] or
+/// [`Error::NotUpgraded`].
 #[derive(Clone, Debug)]
 pub struct Once {
     handle: Handle,
@@ -58,10 +63,6 @@ impl Once {
 
     /// Adds `delta` to the integer at `key`. A retry returns the result of the first call, not the
     /// current value.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Once`], [`Error::NotUpgraded`], and the errors of [`Handle::increment`].
     pub async fn increment(&self, key: impl AsRef<[u8]>, delta: i64) -> Result<i64, Error> {
         let id = self.request_id(&[b"increment", &delta.to_le_bytes()]);
         let add = move |shard: &mut Shard, key: &[u8]| {
@@ -72,10 +73,6 @@ impl Once {
 
     /// Adds `delta` to the integer in a hash field. An ID applies to the entire key, so each field
     /// needs a different one.
-    ///
-    /// # Errors
-    ///
-    /// As [`Once::increment`].
     pub async fn increment_field(
         &self,
         key: impl AsRef<[u8]>,
@@ -83,8 +80,8 @@ impl Once {
         delta: i64,
     ) -> Result<i64, Error> {
         let field = field.into();
-        let (id, bytes) =
-            (self.request_id(&[b"increment_field", &field, &delta.to_le_bytes()]), field.len());
+        let id = self.request_id(&[b"increment_field", &field, &delta.to_le_bytes()]);
+        let bytes = field.len();
         let add = move |shard: &mut Shard, key: &[u8]| {
             Ok(shard.hash(key).increment(&field, delta)?.to_le_bytes().into())
         };
@@ -92,17 +89,14 @@ impl Once {
     }
 
     /// Appends to the value of `key`. A retry returns the length in bytes after the first call.
-    ///
-    /// # Errors
-    ///
-    /// As [`Once::increment`].
     pub async fn append(
         &self,
         key: impl AsRef<[u8]>,
         suffix: impl Into<Vec<u8>>,
     ) -> Result<usize, Error> {
         let suffix = suffix.into();
-        let (id, bytes) = (self.request_id(&[b"append", &suffix]), suffix.len());
+        let id = self.request_id(&[b"append", &suffix]);
+        let bytes = suffix.len();
         let append = move |shard: &mut Shard, key: &[u8]| {
             Ok((shard.append(key, &suffix)? as u64).to_le_bytes().into())
         };
@@ -112,10 +106,6 @@ impl Once {
 
     /// Like [`Handle::set_with`], with the node's default durability. Returns true if the condition
     /// held, so a caller whose reply was lost can learn, for example, that it acquired a lock.
-    ///
-    /// # Errors
-    ///
-    /// As [`Once::increment`].
     pub async fn set_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -124,22 +114,17 @@ impl Once {
     ) -> Result<bool, Error> {
         let value = value.into();
         let encoded_options = format!("{:?}", (&options.condition, options.expiry));
-        let (id, bytes) =
-            (self.request_id(&[b"set_with", &value, encoded_options.as_bytes()]), value.len());
+        let id = self.request_id(&[b"set_with", &value, encoded_options.as_bytes()]);
+        let bytes = value.len();
         let set = move |shard: &mut Shard, key: &[u8]| {
-            Ok(vec![u8::from(
-                shard.set_with(key, &value, &options)? != SetOutcome::ConditionFailed,
-            )])
+            let is_written = shard.set_with(key, &value, &options)? != SetOutcome::ConditionFailed;
+            Ok(vec![u8::from(is_written)])
         };
         Ok(self.run(key.as_ref(), id, bytes, set).await? == [1])
     }
 
     /// Like [`Handle::update_with`], with a result of at most 4 KiB. Closures cannot be compared,
     /// so any update with this ID counts as a retry.
-    ///
-    /// # Errors
-    ///
-    /// As [`Once::increment`].
     pub async fn update_with(
         &self,
         key: impl AsRef<[u8]>,
@@ -164,12 +149,12 @@ impl Once {
         let once = move |shard: &mut Shard, key: &[u8]| {
             shard.once(shard.key(key), id, |shard| work(shard, key))
         };
-        let header = KeyWork { access: Access::Write, key: key.to_vec(), bytes };
-        self.handle.on_owner_with(header, once, ReplicationHooks::default()).await
+        let request = KeyWork::write(key.to_vec(), bytes);
+        self.handle.on_owner_with(request, once, ReplicationHooks::default()).await
     }
 }
 
-/// Converts a stored result to the bytes of a number.
+/// Checks that a stored result is a 64-bit integer. Otherwise another kind of call used the ID.
 fn number_bytes(stored: Vec<u8>) -> Result<[u8; 8], Error> {
-    stored.try_into().map_err(|_| Error::Once(gridkv_core::error::OnceRefusal::OtherRequest))
+    stored.try_into().map_err(|_| Error::Once(OnceRefusal::OtherRequest))
 }

@@ -38,20 +38,12 @@ impl Handle {
 
     /// Like [`Handle::get`], but the value is aligned to 16 bytes for zero-copy access such as
     /// `rkyv::access`, and its buffer is reused by the thread's next read.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get`].
     pub async fn get_ref(&self, key: impl AsRef<[u8]>) -> Result<Option<ValueGuard>, Error> {
         let get = |shard: &mut Shard, key: &[u8]| Ok(shard.get(key)?.map(ValueGuard::from));
         self.read(key, ValueGuard::of_hit, get).await
     }
 
     /// Returns the value of `key` with its version, for a later compare-and-set.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get`].
     pub async fn get_versioned(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>, Error> {
         let extract = |hit: &Hit<'_>| {
             Some(hit.value()?.map(|it| Versioned::new(it, hit.version, hit.expires_at)))
@@ -60,20 +52,12 @@ impl Handle {
     }
 
     /// Returns true if `key` exists.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get`].
     pub async fn exists(&self, key: impl AsRef<[u8]>) -> Result<bool, Error> {
         self.read(key, |hit| Some(hit.value_len().is_some()), Shard::exists).await
     }
 
     /// Returns the time until `key` expires: `None` if it does not exist, `Some(None)` if it has no
     /// expiry.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::get`].
     pub async fn time_to_live(
         &self,
         key: impl AsRef<[u8]>,
@@ -101,7 +85,8 @@ impl Handle {
         expiry: Expiry,
         load: impl Future<Output = Result<Vec<u8>, E>>,
     ) -> Result<Vec<u8>, E> {
-        let (key, mut permit) = (key.as_ref(), None);
+        let key = key.as_ref();
+        let mut permit = None;
         loop {
             // Check again after getting the permit, because another load may have just completed.
             match self.get(key).await? {
@@ -152,8 +137,8 @@ impl Handle {
         }
         self.check_usable().ok()?;
         let token = self.token_of(key);
-        let hit =
-            node.index_readers[usize::from(node.layout.shard_of(token))].get()?.find(token, key)?;
+        let reader = node.index_readers[usize::from(node.layout.shard_of(token))].get()?;
+        let hit = reader.find(token, key)?;
         if hit.expires_at.is_some_and(|at| at <= wall_time()) {
             return None;
         }

@@ -36,7 +36,9 @@ impl Handle {
         let token = self.token_of(key.as_ref());
         let core = self.node.layout.core_of(token);
         let work = |shard: &mut Shard| closure::run(shard, work);
-        self.on_any_key(core, move |shards| shards.of(token).reading_now(work)).await?
+        let work = move |shards: &mut Shards| shards.of(token).reading_now(work);
+        // The closure may access any key, so it waits until none is locked.
+        self.wait_for(self.start_on_shards(core, Access::Any, work).await?).await??
     }
 
     /// Atomically replaces the value of `key` with the one that `change` returns, keeping its
@@ -63,10 +65,6 @@ impl Handle {
     /// # Ok(())
     /// # }
     /// ```
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn update<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -78,10 +76,6 @@ impl Handle {
     /// Like [`Handle::update`], but `change` also receives the current time and sets the expiry.
     /// The `rate_limit` example uses it for a token bucket that works on a single node and in a
     /// cluster.
-    ///
-    /// # Errors
-    ///
-    /// As [`Handle::set`].
     pub async fn update_with<T: Send + 'static>(
         &self,
         key: impl AsRef<[u8]>,
@@ -139,14 +133,10 @@ impl Handle {
         let key = key.as_ref().to_vec();
         let work =
             move |shards: &mut Shards| Ok(closure::transaction(shards.of(token), &key, &mut work));
-        let (job, receiver) = repeatable_with_key(
-            JobHeader::ANYTHING,
-            Some(token),
-            work,
-            ReplicationHooks::default(),
-        );
+        let hooks = ReplicationHooks::default();
+        let (job, receiver) = repeatable_with_key(JobHeader::ANYTHING, Some(token), work, hooks);
         self.post(core, Message::Job(job)).await?;
-        self.wait_for(receiver).await.map_err(|_| Error::Interrupted)??
+        self.wait_for(receiver).await??
     }
 
     /// Spawns a task on the core that owns `key`, where it accesses that core's keys without a
@@ -209,9 +199,7 @@ impl Handle {
         if self.is_replicated() {
             return Err(Error::Replicated);
         }
-        self.on_all_shards(Access::Any, move |shard| closure::run(shard, &work))
-            .await?
-            .into_iter()
-            .collect()
+        let work = move |shard: &mut Shard| closure::run(shard, &work);
+        self.on_all_shards(Access::Any, work).await?.into_iter().collect()
     }
 }

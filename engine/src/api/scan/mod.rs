@@ -224,8 +224,8 @@ impl Entries {
                 keys.iter().take(BATCH).fold(handle.batch(), |batch, key| batch.get(&key[..]));
             let results = batch.run().await;
             for (key, result) in keys.drain(..results.len()).zip(results) {
-                self.found
-                    .extend(result.map(|it| it.into_value().map(|value| (key, value))).transpose());
+                let entry = result.map(|it| Some((key, it.into_value()?)));
+                self.found.extend(entry.transpose());
             }
         }
         self.found.pop_front().transpose()
@@ -308,8 +308,8 @@ pub(crate) async fn step_local(
     filter: impl Fn(&[u8]) -> bool + Send + 'static,
 ) -> TokenStep {
     let work = move |shards: &mut Shards| scan::by_token(shards, from, budget, &filter);
-    let found = start_step(handle, handle.node().layout.core_of(from), work).await?;
-    handle.wait_for(found).await.map_err(|_| Error::Interrupted)?
+    let receiver = start_step(handle, handle.node().layout.core_of(from), work).await?;
+    handle.wait_for(receiver).await?
 }
 
 #[cfg(test)]

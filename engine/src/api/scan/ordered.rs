@@ -43,7 +43,7 @@ pub(crate) async fn step_local(
     }
     let mut steps = Vec::with_capacity(receivers.len());
     for receiver in receivers {
-        steps.push(handle.wait_for(receiver).await.map_err(|_| Error::Interrupted)??);
+        steps.push(handle.wait_for(receiver).await??);
     }
     Ok(steps.into_iter().collect::<Option<_>>().map(scan::merge))
 }

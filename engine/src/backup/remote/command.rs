@@ -4,7 +4,7 @@
 //! ```text
 //! PROGRAM [ARGUMENT ...] put KEY       reads the file from standard input
 //! PROGRAM [ARGUMENT ...] get KEY       writes the file to standard output
-//! PROGRAM [ARGUMENT ...] list FOLDER   writes the paths below FOLDER to standard output, one per line
+//! PROGRAM [ARGUMENT ...] list FOLDER   prints the paths below FOLDER, one per line
 //! PROGRAM [ARGUMENT ...] delete KEY
 //! ```
 //!
@@ -12,7 +12,6 @@
 //! process behind that keeps them open.
 
 use std::io::{self, ErrorKind, Read, Write as _};
-use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
@@ -48,12 +47,9 @@ impl CommandStore {
         let call_error = |reason: &str| format!("`{} {verb} {key}`: {reason}", self.program);
         let mut command = Command::new(&self.program);
         command.args(&self.arguments).args([verb, key]);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         // Use a separate process group, so that the program's children are killed with it.
-        command
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .process_group(0);
+        command.process_group(0);
         // Do not leak the node's password or other secrets to the program.
         let names = std::env::vars_os().map(|(name, _)| name);
         for name in names.filter(|name| name.to_string_lossy().starts_with("GRIDKV_")) {
@@ -67,15 +63,10 @@ impl CommandStore {
             call_error(&error.to_string())
         })?;
         if !status.success() {
-            let error_output = String::from_utf8_lossy(&running.error_output);
-            let last_line = error_output
-                .lines()
-                .rfind(|line| !line.trim().is_empty())
-                .unwrap_or("no error output");
-            return Err(call_error(&format!(
-                "{status}: {}",
-                without_secrets(last_line, &self.arguments)
-            )));
+            let stderr = String::from_utf8_lossy(&running.error_output);
+            let last_line = stderr.lines().rfind(|line| !line.trim().is_empty());
+            let reason = without_secrets(last_line.unwrap_or("no error output"), &self.arguments);
+            return Err(call_error(&format!("{status}: {reason}")));
         }
         Ok(running.output)
     }
@@ -156,17 +147,15 @@ impl RunningCommand<'_> {
     fn wait(&self) {
         let Child { stdin, stdout, stderr, .. } = &self.child;
         let pipes = [
-            stdin.as_ref().map(|it| (it.as_fd(), PollFlags::OUT)),
-            stdout.as_ref().map(|it| (it.as_fd(), PollFlags::IN)),
-            stderr.as_ref().map(|it| (it.as_fd(), PollFlags::IN)),
+            stdin.as_ref().map(|pipe| PollFd::new(pipe, PollFlags::OUT)),
+            stdout.as_ref().map(|pipe| PollFd::new(pipe, PollFlags::IN)),
+            stderr.as_ref().map(|pipe| PollFd::new(pipe, PollFlags::IN)),
         ];
-        let pipes = pipes.into_iter().flatten();
-        let mut pipes: Vec<_> =
-            pipes.map(|(it, flags)| PollFd::from_borrowed_fd(it, flags)).collect();
+        let mut pipes: Vec<_> = pipes.into_iter().flatten().collect();
         let limit =
             Timespec::try_from(if pipes.is_empty() { EXIT_POLL_INTERVAL } else { POLL_INTERVAL });
         // A signal only shortens the wait.
-        let _ = poll(&mut pipes, Some(&limit.expect("the time is short")));
+        let _ = poll(&mut pipes, Some(&limit.expect("the interval fits in a timespec")));
     }
 
     fn kill(&mut self) {
@@ -179,7 +168,7 @@ impl RunningCommand<'_> {
     }
 }
 
-/// Reads the bytes currently available from a pipe.
+/// Reads the bytes currently available from a pipe, and drops the pipe at end of file.
 fn take(pipe: &mut Option<impl Read>, bytes: &mut Vec<u8>) -> io::Result<()> {
     let Some(open) = pipe else { return Ok(()) };
     match open.take(READ_BYTES_MAX).read_to_end(bytes) {

@@ -6,9 +6,9 @@
 //! restored cluster that runs alongside the original never touches the original's files.
 //!
 //! ```text
-//! OWNER/ID/MANIFEST, SNAPSHOT, shard-0000/...   the snapshot's files, unchanged
-//! complete/ID/OWNER                             its receipt: the files with their sizes and checksums
-//! damaged/ID/OWNER                              the same, for a snapshot whose records were damaged on the node
+//! OWNER/ID/...        the snapshot's files, unchanged: MANIFEST, SNAPSHOT, shard-0000/...
+//! complete/ID/OWNER   its receipt: the files with their sizes and checksums
+//! damaged/ID/OWNER    the same, for a snapshot whose records were damaged on the node
 //! ```
 //!
 //! # Invariants
@@ -41,10 +41,6 @@ pub(crate) use self::uploader::{UploadMetrics, Uploader};
 
 impl SnapshotTarget {
     /// Opens the store. Each call to it fails after `timeout`, or once `quit` is set.
-    ///
-    /// # Errors
-    ///
-    /// Returns a one-line message.
     pub fn open(&self, timeout: Duration, quit: Arc<AtomicBool>) -> Result<Box<dyn Store>, String> {
         let limits = target::Limits { timeout, quit };
         match &self.kind {

@@ -87,7 +87,6 @@ impl UploadedPart {
         self.owner.rsplit_once('-').map_or(&self.owner, |(member, _)| member)
     }
 
-    /// Returns the key of one of the part's files.
     pub(super) fn key_of(&self, path: &str) -> String {
         format!("{}/{}/{path}", self.owner, self.id)
     }
@@ -98,20 +97,12 @@ impl UploadedPart {
     }
 
     /// Downloads and parses the part's receipt.
-    ///
-    /// # Errors
-    ///
-    /// Returns a one-line message.
     pub fn receipt(&self, store: &dyn Store) -> Result<Receipt, String> {
         let key = self.receipt_key();
         Receipt::parse(&store.get(&key)?).map_err(|reason| format!("{key} is damaged: {reason}"))
     }
 
     /// Downloads one of the part's files and verifies its checksum.
-    ///
-    /// # Errors
-    ///
-    /// Returns a one-line message.
     pub fn fetch(&self, store: &dyn Store, file: &UploadedFile) -> Result<Vec<u8>, String> {
         let key = self.key_of(&file.path);
         let bytes = store.get(&key)?;
@@ -123,10 +114,6 @@ impl UploadedPart {
 }
 
 /// Lists all parts in a store that have a receipt, oldest first. Ignores unrelated files.
-///
-/// # Errors
-///
-/// Returns a one-line message.
 pub fn list_parts(store: &dyn Store) -> Result<Vec<UploadedPart>, String> {
     let mut parts = Vec::new();
     for (folder, is_damaged) in [(COMPLETE, false), (DAMAGED, true)] {
@@ -193,11 +180,8 @@ impl Receipt {
     /// Returns the members that have no undamaged part of the snapshot `id` among the given parts.
     #[must_use]
     pub fn missing_members(&self, id: &SnapshotId, parts: &[UploadedPart]) -> Vec<&str> {
-        let intact: Vec<&str> = parts
-            .iter()
-            .filter(|it| it.id == *id && !it.is_damaged)
-            .map(UploadedPart::member)
-            .collect();
+        let intact = parts.iter().filter(|it| it.id == *id && !it.is_damaged);
+        let intact: Vec<&str> = intact.map(UploadedPart::member).collect();
         let names = self.members.iter().map(String::as_str);
         names.filter(|name| !intact.contains(&member_label(name).as_str())).collect()
     }

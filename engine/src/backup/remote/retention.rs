@@ -21,20 +21,18 @@ pub(crate) const SCHEDULED: &str = "auto-";
 /// The paths of one owner's files, by snapshot.
 type Files = BTreeMap<SnapshotId, BTreeSet<String>>;
 
-/// Deletes the expired snapshots of the owner of `uploaded`, which was just uploaded, and the remains
-/// of its failed uploads. Returns the deleted snapshots. No upload by that owner may be in
-/// progress.
+/// Deletes this node's expired snapshots and the remains of its failed uploads. `uploaded` is the
+/// part that it has just uploaded, and no other upload may be in progress.
 ///
-/// # Errors
-///
-/// Returns a one-line message. The next call resumes the cleanup.
+/// Returns the deleted snapshots. After an error, the next call resumes the cleanup.
 pub(super) fn remove_old(
     store: &dyn Store,
     uploaded: &UploadedPart,
     keep: usize,
 ) -> Result<Vec<SnapshotId>, String> {
-    assert!(keep > 0);
-    let (all, mut files) = (list_parts(store)?, list_files(store, &uploaded.owner)?);
+    assert!(keep > 0, "at least one snapshot is retained");
+    let all = list_parts(store)?;
+    let mut files = list_files(store, &uploaded.owner)?;
     let own_parts: Vec<&UploadedPart> =
         all.iter().filter(|it| it.owner == uploaded.owner).collect();
     // If the listing omitted receipts, every snapshot would look like the remains of a failed
@@ -65,8 +63,8 @@ pub(super) fn remove_old(
 fn list_files(store: &dyn Store, owner: &str) -> Result<Files, String> {
     let mut files = Files::new();
     for path in store.list(owner)?.iter().filter(|path| path.split('/').all(is_safe_component)) {
-        let parts = path.split_once('/');
-        if let Some((id, path)) = parts.and_then(|(id, path)| Some((SnapshotId::parse(id)?, path)))
+        if let Some((id, path)) = path.split_once('/')
+            && let Some(id) = SnapshotId::parse(id)
         {
             files.entry(id).or_default().insert(path.to_owned());
         }

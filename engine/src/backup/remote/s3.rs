@@ -33,10 +33,8 @@ impl S3Store {
             humantime::format_duration(limits.timeout.saturating_add(Duration::from_secs(1)));
         let builder = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry);
         let key = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
-        let store = builder
-            .with_config(key, timeout.to_string())
-            .build()
-            .map_err(|it| describe_error(&it))?;
+        let builder = builder.with_config(key, timeout.to_string());
+        let store = builder.build().map_err(|it| describe_error(&it))?;
         let executor = Builder::new_current_thread().enable_all().build();
         let executor = Some(executor.map_err(|error| error.to_string())?);
         Ok(Self { store, prefix: prefix.to_owned(), limits, executor })
@@ -89,14 +87,12 @@ impl Store for S3Store {
 
     fn list(&self, folder: &str) -> Result<Vec<String>, String> {
         let path = self.path(folder);
-        let listed = self.store.list(Some(&path)).map(|it| it.map(|it| it.location.to_string()));
+        let listed =
+            self.store.list(Some(&path)).map(|object| object.map(|it| it.location.to_string()));
         let keys: Vec<String> = self.call("list", folder, listed.try_collect())?;
         let folder_prefix = format!("{path}/");
-        Ok(keys
-            .iter()
-            .filter_map(|key| key.strip_prefix(&folder_prefix))
-            .map(str::to_owned)
-            .collect())
+        let paths = keys.iter().filter_map(|key| key.strip_prefix(&folder_prefix));
+        Ok(paths.map(str::to_owned).collect())
     }
 
     fn delete(&self, key: &str) -> Result<(), String> {

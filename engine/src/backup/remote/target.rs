@@ -15,6 +15,9 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum length of an error message from a store, in characters.
 const ERROR_CHARS_MAX: usize = 400;
 
+/// Shorter secrets are not redacted, because they would match any text.
+const SECRET_BYTES_MIN: usize = 4;
+
 /// A remote store of files by key. Keys consist of letters, digits, `-`, `_` and `.`, with `/`
 /// between components. Every call blocks, and its error is one line without secrets.
 pub trait Store: Send {
@@ -135,7 +138,7 @@ impl Limits {
     }
 }
 
-/// Condenses a store's output to one short line, redacting `tokens` and the values of secret
+/// Condenses a store's output to one short line, redacting `arguments` and the values of secret
 /// environment variables.
 pub(super) fn without_secrets(output: &str, tokens: &[String]) -> String {
     let is_secret =
@@ -145,14 +148,12 @@ pub(super) fn without_secrets(output: &str, tokens: &[String]) -> String {
     // The value of `--password=VALUE` may be printed on its own.
     let values = tokens.iter().filter_map(|word| Some(word.split_once('=')?.1.to_owned()));
     let mut secrets: Vec<String> = variables.chain(tokens.iter().cloned()).chain(values).collect();
-    // Very short values would match any text. Replace long ones first, because one secret may
-    // contain another.
-    secrets.retain(|secret| secret.len() >= 4);
+    secrets.retain(|secret| secret.len() >= SECRET_BYTES_MIN);
+    // Replace long secrets first, because one may contain another.
     secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
     let output =
         secrets.iter().fold(output.to_owned(), |output, secret| output.replace(secret, "***"));
-    let tokens: Vec<&str> =
-        output.split(|it: char| it.is_whitespace() || it.is_control()).collect();
-    let tokens: Vec<&str> = tokens.into_iter().filter(|word| !word.is_empty()).collect();
-    tokens.join(" ").chars().take(ERROR_CHARS_MAX).collect()
+    let words = output.split(|it: char| it.is_whitespace() || it.is_control());
+    let words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+    words.join(" ").chars().take(ERROR_CHARS_MAX).collect()
 }

@@ -11,11 +11,7 @@ use super::target::Store;
 /// of bytes sent.
 ///
 /// A snapshot with damaged records is still uploaded, because it may be the best copy available.
-///
-/// # Errors
-///
-/// Returns a one-line message. The uploaded files remain until [`retention`](super::retention)
-/// deletes them.
+/// After an error, the uploaded files remain until [`retention`](super::retention) deletes them.
 pub(super) fn upload(
     store: &dyn Store,
     name: &SnapshotName,

@@ -85,7 +85,8 @@ impl Uploader {
         snapshots: PathBuf,
         keep: usize,
     ) -> std::io::Result<Self> {
-        let (shared, (parker, unparker)) = (Arc::<Shared>::default(), parking::pair());
+        let shared = Arc::<Shared>::default();
+        let (parker, unparker) = parking::pair();
         let mut worker = UploadWorker {
             store,
             snapshots,

@@ -22,7 +22,10 @@ unsafe extern "C" {
 pub(crate) fn tune_for_memory_limit(max_memory: Option<u64>, core_count: usize) {
     let is_small = max_memory.is_some_and(|bytes| bytes <= SMALL_LIMIT_BYTES * core_count as u64);
     if is_small && let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
-        tracing::warn!(%error, "cannot disable transparent huge pages: the resident set may be larger");
+        tracing::warn!(
+            %error,
+            "cannot disable transparent huge pages: the resident set may be larger"
+        );
     }
 }
 

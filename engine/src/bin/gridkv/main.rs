@@ -9,7 +9,6 @@ mod supervisor;
 // fuzzing engine.
 #[cfg(test)]
 use bolero as _;
-use std::cell::{Cell, RefCell};
 use std::io::IsTerminal;
 use std::os::unix::process::CommandExt as _;
 use std::process::ExitCode;
@@ -20,7 +19,7 @@ use std::time::{Duration, Instant};
 use clap::error::ContextKind;
 use clap::{Arg, ArgMatches, Command};
 use gridkv::storage::{Backend, Registry, Retention};
-use gridkv::{Config, Engine, LogFormat, OPTIONS, OptionInfo};
+use gridkv::{Config, Engine, LogFormat, OPTIONS, OptionInfo, ReloadReport};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::stdio::stderr;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -38,6 +37,9 @@ const LOG_LINES_MAX: usize = 8_192;
 
 /// Interval at which the main thread checks for signals and shutdown requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// File descriptors needed in addition to those of the clients.
+const RESERVED_DESCRIPTORS: u64 = 1_024;
 
 fn main() -> ExitCode {
     let matches = match command().try_get_matches() {
@@ -57,31 +59,31 @@ fn main() -> ExitCode {
             return fail(&hint.unwrap_or_else(|| first_paragraphs(&error.to_string())));
         }
     };
-    let (subcommand_name, matches) = match matches.subcommand() {
-        Some((name, matches)) => (name.to_owned(), matches.clone()),
-        None => ("node".to_owned(), matches),
-    };
-    let hide_error = hide_secrets(&matches);
-    if let Some(status) = cli::run(&subcommand_name, &matches, command) {
+    let (subcommand, matches) = matches.subcommand().unwrap_or(("node", &matches));
+    let hide_error = hide_secrets(matches);
+    if let Some(status) = cli::run(subcommand, matches, command) {
         return status;
     }
-    let config = match configure(&matches) {
+    let config = match configure(matches) {
         Ok(config) => config,
         Err(error) => return fail(&error),
     };
-    match subcommand_name.as_str() {
-        "config" => return cli::config::run(&config, &matches),
+    match subcommand {
+        "config" => return cli::config::run(&config, matches),
         "doctor" => return cli::doctor::run(&config),
         _ => {}
     }
-    let log = match start_log(&config) {
+    let mut log = match start_log(&config) {
         Ok(log) => log,
         Err(error) => return fail(&error),
     };
     if let Some(error) = hide_error {
-        tracing::warn!(%error, "secrets on the command line are visible to other users; use environment variables");
+        tracing::warn!(
+            %error,
+            "secrets on the command line are visible to other users; use environment variables"
+        );
     }
-    let result = run(config, &log, || configure(&matches));
+    let result = run(config, &mut log, || configure(matches));
     log.finish();
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -109,8 +111,7 @@ fn hide_secrets(matches: &ArgMatches) -> Option<std::io::Error> {
         let text = argument.to_string_lossy();
         let (flag, value) =
             text.split_once('=').map_or((&*text, None), |(flag, value)| (flag, Some(value)));
-        let matches_flag = |it: &&&OptionInfo| flag == format!("--{}", it.name.replace('_', "-"));
-        let Some(option) = secret.iter().find(matches_flag) else {
+        let Some(option) = secret.iter().find(|option| flag == flag_name(option)) else {
             public_arguments.push(argument);
             continue;
         };
@@ -118,44 +119,44 @@ fn hide_secrets(matches: &ArgMatches) -> Option<std::io::Error> {
         variables.push((format!("GRIDKV_{}", option.name.to_uppercase()), value));
     }
     assert!(!variables.is_empty(), "a value that was parsed is among the arguments");
-    let program = std::env::current_exe();
-    Some(program.map_or_else(
-        |error| error,
-        |program| {
-            std::process::Command::new(program)
-                .arg0(name)
-                .args(public_arguments)
-                .envs(variables)
-                .exec()
-        },
-    ))
+    Some(match std::env::current_exe() {
+        Ok(program) => {
+            let mut command = std::process::Command::new(program);
+            command.arg0(name).args(public_arguments).envs(variables).exec()
+        }
+        Err(error) => error,
+    })
+}
+
+fn flag_name(option: &OptionInfo) -> String {
+    format!("--{}", option.name.replace('_', "-"))
 }
 
 /// The log writer thread and its filter.
 struct Log {
     dropped: ErrorCounter,
-    /// The number of dropped lines last reported, and the time of that report.
-    reported: Cell<(usize, Instant)>,
+    /// The value of `dropped` at the last warning.
+    reported_count: usize,
+    reported_at: Instant,
     guard: WorkerGuard,
-    /// The current filter, and the function that replaces it.
-    filter: RefCell<String>,
+    filter: String,
     set_filter: Box<dyn Fn(EnvFilter) -> Result<(), reload::Error>>,
 }
 
 impl Log {
     /// Warns about newly dropped log lines, rate-limited.
-    fn report_dropped(&self) {
-        let (reported, reported_at) = self.reported.get();
+    fn report_dropped(&mut self) {
         let count = self.dropped.dropped_lines();
-        if count > reported && reported_at.elapsed() >= DROPPED_WARNING_INTERVAL {
+        if count > self.reported_count && self.reported_at.elapsed() >= DROPPED_WARNING_INTERVAL {
             tracing::warn!(count, "log lines were dropped because the log is read too slowly");
-            self.reported.set((count, Instant::now()));
+            self.reported_count = count;
+            self.reported_at = Instant::now();
         }
     }
 
     /// Applies `filter` if it differs from the current one.
-    fn update_filter(&self, filter: String) {
-        if *self.filter.borrow() == filter {
+    fn update_filter(&mut self, filter: String) {
+        if self.filter == filter {
             return;
         }
         let changed = EnvFilter::try_new(&filter).map_err(|error| error.to_string());
@@ -163,11 +164,11 @@ impl Log {
             Ok(()) => tracing::info!(filter, "log filter changed"),
             Err(error) => tracing::warn!(filter, error, "cannot change the log filter"),
         }
-        self.filter.replace(filter);
+        self.filter = filter;
     }
 
     /// Flushes the remaining lines, waiting at most a second in case the reader is stuck.
-    fn finish(self) {
+    fn finish(mut self) {
         self.report_dropped();
         drop(self.guard);
     }
@@ -221,7 +222,7 @@ fn configure(matches: &ArgMatches) -> Result<Config, String> {
     config.set_from_environment(variables).map_err(|error| error.to_string())?;
     for option in OPTIONS {
         if let Some(text) = matches.get_one::<String>(option.name) {
-            let flag = format!("--{}", option.name.replace('_', "-"));
+            let flag = flag_name(option);
             // Typically the result of `$(cat FILE)` with a missing file.
             if option.name == "cluster_secret" && text.trim().is_empty() {
                 return Err(format!("{flag} is empty; omit it to use the password, or no secret"));
@@ -268,38 +269,34 @@ fn start_log(config: &Config) -> Result<Log, String> {
         let backtrace = std::backtrace::Backtrace::capture();
         tracing::error!(%panic, %backtrace, "a thread has panicked");
     }));
-    let (reported, filter) = (Cell::new((0, Instant::now())), RefCell::new(config.log.clone()));
-    Ok(Log { dropped, reported, guard, filter, set_filter })
+    let filter = config.log.clone();
+    Ok(Log { dropped, reported_count: 0, reported_at: Instant::now(), guard, filter, set_filter })
 }
 
-/// Runs a node until it is asked to stop. `configure` rereads the configuration on SIGHUP.
+/// Makes SIGHUP set `reload`, and SIGTERM and SIGINT set `stop`.
+fn register_signals(reload: &Arc<AtomicBool>, stop: &Arc<AtomicBool>) -> std::io::Result<()> {
+    signal_hook::flag::register(SIGHUP, Arc::clone(reload))?;
+    for signal in [SIGTERM, SIGINT] {
+        // The first signal requests a graceful shutdown; the second exits immediately.
+        signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(stop))?;
+        signal_hook::flag::register(signal, Arc::clone(stop))?;
+    }
+    Ok(())
+}
+
+/// Runs a node until it is asked to stop. Reloads the configuration on SIGHUP.
 fn run(
     config: Config,
-    log: &Log,
+    log: &mut Log,
     configure: impl Fn() -> Result<Config, String>,
 ) -> Result<(), String> {
     raise_descriptor_limit(config.max_clients);
     let is_reload_requested = Arc::new(AtomicBool::new(false));
-    signal_hook::flag::register(SIGHUP, Arc::clone(&is_reload_requested))
-        .map_err(|error| format!("cannot install signal handlers: {error}"))?;
     let is_stop_requested = Arc::new(AtomicBool::new(false));
-    for signal in [SIGTERM, SIGINT] {
-        // The first signal requests a graceful shutdown; the second exits immediately.
-        let registered = signal_hook::flag::register_conditional_shutdown(
-            signal,
-            1,
-            Arc::clone(&is_stop_requested),
-        )
-        .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_stop_requested)));
-        if let Err(error) = registered {
-            return Err(format!("cannot install signal handlers: {error}"));
-        }
-    }
+    register_signals(&is_reload_requested, &is_stop_requested)
+        .map_err(|error| format!("cannot install signal handlers: {error}"))?;
     let (storage, max_memory) = (config.storage.clone(), config.max_memory);
-    let engine = match Engine::builder().config(config).open() {
-        Ok(engine) => engine,
-        Err(error) => return Err(error.to_string()),
-    };
+    let engine = Engine::builder().config(config).open().map_err(|error| error.to_string())?;
     allocator::tune_for_memory_limit(max_memory, engine.core_count());
     let retention = Registry::new().get(&storage).map(Backend::retention);
     if retention.is_ok_and(|retention| retention != Retention::Disk) {
@@ -341,20 +338,17 @@ fn run(
 /// Rereads the configuration and applies the changes.
 fn reload(engine: &Engine, configure: impl Fn() -> Result<Config, String>) {
     match configure().and_then(|config| engine.reload(&config)) {
-        Ok(reloaded) => {
-            let (changed, needs_restart) = (reloaded.changed, reloaded.needs_restart);
+        Ok(ReloadReport { changed, needs_restart, .. }) => {
             tracing::info!(?changed, ?needs_restart, "configuration reloaded");
         }
-        Err(error) => {
-            tracing::error!(error, "configuration reload failed; nothing was changed");
-        }
+        Err(error) => tracing::error!(error, "configuration reload failed; nothing was changed"),
     }
 }
 
 /// Raises the soft limit on open files, up to the hard limit, if `max_clients` needs it.
 fn raise_descriptor_limit(max_clients: usize) {
     use rustix::process::{Resource, getrlimit, setrlimit};
-    let needed = max_clients as u64 + 1_024;
+    let needed = max_clients as u64 + RESERVED_DESCRIPTORS;
     let mut limit = getrlimit(Resource::Nofile);
     if limit.current.is_some_and(|current| current < needed) {
         limit.current = Some(limit.maximum.map_or(needed, |maximum| maximum.min(needed)));

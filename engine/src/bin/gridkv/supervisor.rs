@@ -1,12 +1,11 @@
 //! Notifies systemd (`sd_notify(3)`) of the node's readiness and health, and pings its watchdog
 //! while all cores respond.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use futures_lite::future::block_on;
-use gridkv::{Engine, Handle, HealthVerdict};
+use gridkv::{Engine, Error, Handle, Health, HealthVerdict};
 use sd_notify::NotifyState;
 
 /// Interval at which the node's health is checked.
@@ -14,39 +13,35 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The connection to the process supervisor, if there is one.
 pub(crate) struct Supervisor {
-    /// The health check state; `None` if there is no supervisor.
-    check: Option<HealthCheck>,
+    handle: Handle,
+    is_supervised: bool,
+    /// The health check in flight. It has its own thread, so a hung core does not block the caller.
+    check: Option<JoinHandle<Result<Health, Error>>>,
     is_ready: bool,
     status: String,
     watchdog: Option<Duration>,
     next_check_at: Instant,
 }
 
-/// An asynchronous health check of the engine, which may take arbitrarily long.
-struct HealthCheck {
-    handle: Handle,
-    results: std::sync::mpsc::Receiver<gridkv::Health>,
-    in_flight: Arc<AtomicUsize>,
-    sender: std::sync::mpsc::Sender<gridkv::Health>,
-}
-
 impl Supervisor {
     pub(crate) fn new(engine: &Engine) -> Self {
-        let is_supervised = std::env::var_os("NOTIFY_SOCKET").is_some();
-        let check = is_supervised.then(|| {
-            let (sender, results) = std::sync::mpsc::channel();
-            HealthCheck { handle: engine.handle(), results, in_flight: Arc::default(), sender }
-        });
-        let (is_ready, status, next_check_at) = (false, String::new(), Instant::now());
-        let watchdog = sd_notify::watchdog_enabled();
-        Self { check, is_ready, status, watchdog, next_check_at }
+        Self {
+            handle: engine.handle(),
+            is_supervised: std::env::var_os("NOTIFY_SOCKET").is_some(),
+            check: None,
+            is_ready: false,
+            status: String::new(),
+            watchdog: sd_notify::watchdog_enabled(),
+            next_check_at: Instant::now(),
+        }
     }
 
     /// Reports the node's health periodically. If a core hangs, the health check does not complete
     /// and the watchdog is not pinged.
     pub(crate) fn notify_health(&mut self) {
-        let Some(check) = &self.check else { return };
-        while let Ok(health) = check.results.try_recv() {
+        if let Some(check) = self.check.take_if(|it| it.is_finished())
+            && let Ok(Ok(health)) = check.join()
+        {
             if !self.is_ready && health.verdict() != HealthVerdict::Down {
                 self.is_ready = true;
                 notify(&[NotifyState::Ready]);
@@ -60,15 +55,16 @@ impl Supervisor {
                 self.status = status;
             }
         }
-        if Instant::now() >= self.next_check_at && check.in_flight.load(Ordering::Acquire) == 0 {
+        if self.is_supervised && self.check.is_none() && Instant::now() >= self.next_check_at {
             self.next_check_at = Instant::now()
                 + self.watchdog.map_or(CHECK_INTERVAL, |it| CHECK_INTERVAL.min(it / 4));
-            check.start();
+            let handle = self.handle.clone();
+            self.check = Some(std::thread::spawn(move || block_on(handle.health())));
         }
     }
 
-    pub(crate) fn notify_reloading(&mut self) {
-        if self.check.is_some() {
+    pub(crate) fn notify_reloading(&self) {
+        if self.is_supervised {
             let now = NotifyState::monotonic_usec_now();
             notify(&[NotifyState::Reloading, now.unwrap_or(NotifyState::MonotonicUsec(0))]);
             // The node serves while it reloads.
@@ -77,25 +73,9 @@ impl Supervisor {
     }
 
     pub(crate) fn notify_stopping(&self) {
-        if self.check.is_some() {
+        if self.is_supervised {
             notify(&[NotifyState::Stopping]);
         }
-    }
-}
-
-impl HealthCheck {
-    /// Queries all cores from a separate thread, so that a hung core does not block the caller.
-    fn start(&self) {
-        let (handle, sender) = (self.handle.clone(), self.sender.clone());
-        let in_flight = Arc::clone(&self.in_flight);
-        in_flight.fetch_add(1, Ordering::AcqRel);
-        std::thread::spawn(move || {
-            if let Ok(health) = block_on(handle.health()) {
-                // The receiver may have been dropped.
-                let _ = sender.send(health);
-            }
-            in_flight.fetch_sub(1, Ordering::AcqRel);
-        });
     }
 }
 

@@ -16,6 +16,9 @@ use futures_lite::FutureExt;
 
 type LocalFuture<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
 
+/// Caps a sleep, so that its deadline cannot overflow.
+const SLEEP_MAX: Duration = Duration::from_secs(1 << 32);
+
 /// The scheduling priority of a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Priority {
@@ -82,9 +85,11 @@ impl Executor {
             #[cfg(feature = "glommio")]
             match native::Native::new() {
                 Ok(native) => return Ok(Self(Rc::new(native))),
-                Err(error) => {
-                    tracing::warn!(%error, "cannot start glommio, which needs locked memory (ulimit -l); using the portable executor");
-                }
+                Err(error) => tracing::warn!(
+                    %error,
+                    "cannot start glommio, which needs locked memory (ulimit -l); using the \
+                     portable executor"
+                ),
             }
         }
         Ok(Self(Rc::new(portable::Portable::new()?)))
@@ -98,7 +103,8 @@ impl Executor {
                 CURRENT.set(self.0.take());
             }
         }
-        let (_entered, mut result) = (Entered(CURRENT.replace(Some(Rc::clone(&self.0)))), None);
+        let _entered = Entered(CURRENT.replace(Some(Rc::clone(&self.0))));
+        let mut result = None;
         self.0.run(async { result = Some(main.await) }.boxed_local());
         result.expect("the main task has ended")
     }
@@ -108,11 +114,9 @@ pub(crate) fn spawn(priority: Priority, task: impl Future<Output = ()> + 'static
     current().spawn(priority, Box::pin(task));
 }
 
-/// Suspends the current task for `time`.
 pub(crate) async fn pause(time: Duration) {
-    // Cap the duration so that the deadline cannot overflow.
-    let sleep = current().sleep(time.min(Duration::from_secs(1 << 32)));
-    sleep.await;
+    let timer = current().sleep(time.min(SLEEP_MAX));
+    timer.await;
 }
 
 pub(crate) fn yield_now() -> impl Future<Output = ()> {

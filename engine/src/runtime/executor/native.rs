@@ -61,12 +61,10 @@ impl Scheduler for Native {
     fn spawn(&self, priority: Priority, task: LocalFuture<'static>) {
         let queues = self.queues.get_or_init(|| {
             spawn_heartbeat(HEARTBEAT, || true);
+            // In the order of `Priority`.
             [(1_000, "client"), (100, "background"), (1_000, "service")].map(|(shares, name)| {
-                glommio::executor().create_task_queue(
-                    Shares::Static(shares),
-                    Latency::NotImportant,
-                    name,
-                )
+                let shares = Shares::Static(shares);
+                glommio::executor().create_task_queue(shares, Latency::NotImportant, name)
             })
         });
         glommio::spawn_local_into(task, queues[priority as usize])

@@ -63,7 +63,8 @@ impl Portable {
 
     /// Wakes the tasks whose timers or descriptors are ready. Sleeps first if no task is runnable.
     fn poll_events(&self) {
-        let (now, sources) = (Instant::now(), self.sources.borrow());
+        let now = Instant::now();
+        let sources = self.sources.borrow();
         let due: Vec<_> =
             self.timers.borrow_mut().extract_if(..=(now, u64::MAX), |_, _| true).collect();
         due.into_iter().for_each(|(_, waker)| waker.wake());
@@ -81,7 +82,7 @@ impl Portable {
         // If a signal interrupts the call, no descriptor is marked ready.
         let _ = rustix::event::poll(&mut polled, limit.as_ref());
         self.signal.bell.wake_up();
-        for (index, _) in polled.iter().enumerate().filter(|(_, it)| !it.revents().is_empty()) {
+        for (index, _) in polled.iter().enumerate().filter(|(_, fd)| !fd.revents().is_empty()) {
             match awaited.get(index) {
                 Some(source) => source.waker.take().into_iter().for_each(Waker::wake),
                 None => drop(rustix::io::read(&self.alarm, &mut [0; 8])),
@@ -100,8 +101,8 @@ impl Scheduler for Portable {
                 yield_now().await;
             }
         };
-        let (mut combined, waker) =
-            (std::pin::pin!(main.or(tasks)), Waker::from(Arc::clone(&self.signal)));
+        let mut combined = std::pin::pin!(main.or(tasks));
+        let waker = Waker::from(Arc::clone(&self.signal));
         while combined.as_mut().poll(&mut Context::from_waker(&waker)).is_pending() {
             self.poll_events();
         }

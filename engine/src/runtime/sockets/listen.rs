@@ -22,7 +22,6 @@ const BACKLOG: i32 = 4_096;
 #[derive(Clone, Debug)]
 pub(crate) struct ClientListener {
     pub(crate) address: ClientAddress,
-    /// True if its clients use TLS.
     pub(crate) is_secure: bool,
 }
 
@@ -33,11 +32,7 @@ pub(crate) struct Listeners {
 }
 
 impl Listeners {
-    /// Listens on all client addresses. `secure` is the already bound TLS socket and its address.
-    ///
-    /// # Errors
-    ///
-    /// Returns an [`OpenError`] that names the unusable address.
+    /// Listens on all client addresses. `tls` is the already bound TLS socket and its address.
     pub(crate) fn open(
         config: &Config,
         secure: Option<(SocketAddr, OwnedFd)>,
@@ -45,16 +40,35 @@ impl Listeners {
         let mut all = Self { sockets: Vec::new(), files: Vec::new() };
         let mut client_listeners = Vec::new();
         for address in &config.listen {
-            let (address, socket, file) = listen_for_clients(address, config.socket_mode)?;
+            let address = all.bind(address, config.socket_mode)?;
             client_listeners.push(ClientListener { address, is_secure: false });
-            all.sockets.push(socket);
-            all.files.extend(file);
         }
         if let Some((address, socket)) = secure {
             client_listeners.push(ClientListener { address: address.into(), is_secure: true });
             all.sockets.push(socket);
         }
         Ok((client_listeners, all))
+    }
+
+    /// Adds a socket and returns its address with the assigned port. A Unix-domain socket file gets
+    /// the permissions `mode`.
+    fn bind(&mut self, address: &ClientAddress, mode: u32) -> Result<ClientAddress, OpenError> {
+        let to_error = failure(address, "listen");
+        match address {
+            ClientAddress::Tcp(requested) => {
+                let listener = listen(*requested, "listen")?;
+                let bound = listener.local_addr().map_err(to_error)?;
+                self.sockets.push(listener.into());
+                Ok(bound.into())
+            }
+            ClientAddress::Unix(path) => {
+                let (socket, file) =
+                    retry_while_in_use(|| listen_at_path(path, mode)).map_err(to_error)?;
+                self.sockets.push(socket);
+                self.files.push(file);
+                Ok(address.clone())
+            }
+        }
     }
 }
 
@@ -74,27 +88,6 @@ pub(crate) fn listen(address: SocketAddr, option: &'static str) -> Result<TcpLis
         Ok(TcpListener::from(socket))
     };
     retry_while_in_use(open).map_err(failure(&address, option))
-}
-
-/// Listens for clients on `address`, and returns the address with its assigned port. A Unix-domain
-/// socket file gets the permissions `mode`.
-fn listen_for_clients(
-    address: &ClientAddress,
-    mode: u32,
-) -> Result<(ClientAddress, OwnedFd, Option<SocketFile>), OpenError> {
-    let option = "listen";
-    match address {
-        ClientAddress::Tcp(requested) => {
-            let listener = listen(*requested, option)?;
-            let address = listener.local_addr().map_err(failure(address, option))?;
-            Ok((address.into(), listener.into(), None))
-        }
-        ClientAddress::Unix(path) => {
-            let open = || listen_at_path(path, mode);
-            let (socket, file) = retry_while_in_use(open).map_err(failure(address, option))?;
-            Ok((address.clone(), socket, Some(file)))
-        }
-    }
 }
 
 pub(crate) fn failure<A: ToString>(

@@ -6,11 +6,12 @@
 //! - A new connection is always admitted. If the listener is full, the oldest connection from the
 //!   address with the most connections is evicted. An address with many connections therefore only
 //!   evicts its own.
-//! - One address may have [`Rules::count_per_address`] connections. An IPv6 address counts as its
-//!   /64 network, because a single machine may own all of it.
+//! - One address may have [`Rules::count_per_address`] connections. An IPv6 address
+//!   counts as its /64 network, because a single machine may own all of it.
 //! - Known addresses have a separate pool of the same size, which other addresses cannot use.
-//! - A connection must authenticate within [`Rules::auth_timeout`]. If the listener is more than half
-//!   full, a connection that has sent nothing is evicted after [`Rules::first_bytes_timeout`].
+//! - A connection must authenticate within [`Rules::auth_timeout`]. If the listener is
+//!   more than half full, a connection that has sent nothing is evicted after
+//!   [`Rules::first_bytes_timeout`].
 //!
 //! This type has no sockets and no clock: the caller closes the connections that it returns.
 
@@ -32,7 +33,6 @@ pub(crate) struct Rules {
     pub(crate) count_per_address: usize,
     /// Timeout for the first bytes when the listener is more than half full.
     pub(crate) first_bytes_timeout: Duration,
-    /// Timeout for authentication.
     pub(crate) auth_timeout: Duration,
 }
 
@@ -53,8 +53,8 @@ impl Network {
     fn of(address: Option<IpAddr>) -> Self {
         match address.map(|it| it.to_canonical()) {
             None => Self(0),
-            Some(IpAddr::V4(it)) => Self(it.to_ipv6_mapped().to_bits()),
-            Some(IpAddr::V6(it)) => Self(it.to_bits() >> 64 << 64),
+            Some(IpAddr::V4(ip)) => Self(ip.to_ipv6_mapped().to_bits()),
+            Some(IpAddr::V6(ip)) => Self(ip.to_bits() >> 64 << 64),
         }
     }
 }
@@ -68,7 +68,7 @@ struct UnidentifiedPeer<T> {
     admitted_at: T,
 }
 
-/// The unauthenticated connections of a listener, identified by a key that the caller chooses.
+/// The unauthenticated connections of a listener, by the caller's key `K`. `T` is its instant type.
 #[derive(Debug)]
 pub(crate) struct UnidentifiedPeers<K, T> {
     pub(crate) rules: Rules,
@@ -115,7 +115,6 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
         self.all.len()
     }
 
-    /// Returns the total number of evicted connections.
     pub(crate) const fn evicted_count(&self) -> u64 {
         self.evicted_count
     }
@@ -165,8 +164,7 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
     pub(crate) fn evict_one(&mut self) -> Option<K> {
         let pools = &self.pools[0];
         let (_, _, fullest) = pools.fullest.last()?;
-        let (_, key) = pools.by_network[fullest].first_key_value()?;
-        let key = *key;
+        let (_, &key) = pools.by_network[fullest].first_key_value()?;
         self.remove(key);
         self.count_evictions(1);
         Some(key)
@@ -221,7 +219,6 @@ impl<K: Copy + Ord, T: Copy + Ord + Add<Duration, Output = T>> UnidentifiedPeers
         evicted
     }
 
-    /// Counts evicted connections.
     pub(crate) fn count_evictions(&mut self, count: usize) {
         self.evicted_count += count as u64;
         self.unreported_count += count as u64;
@@ -241,27 +238,20 @@ impl<K> Pool<K> {
     /// Adds or removes one connection of a network. `change` must return true to confirm that it
     /// did.
     fn change(&mut self, network: Network, change: impl FnOnce(&mut BTreeMap<u64, K>) -> bool) {
-        let peers = self.by_network.entry(network).or_default();
-        let entry = |connections: &BTreeMap<u64, K>| {
-            connections
-                .first_key_value()
-                .map(|(oldest, _)| (connections.len(), Reverse(*oldest), network))
+        let connections = self.by_network.entry(network).or_default();
+        let rank = |connections: &BTreeMap<u64, K>| {
+            Some((connections.len(), Reverse(*connections.keys().next()?), network))
         };
-        let (previous, len) = (entry(peers), peers.len());
-        let has_changed = change(peers);
-        assert!(has_changed, "each connection is in the pool exactly once");
-        let after = entry(peers);
-        self.len = self.len + peers.len() - len;
-        if let Some(previous) = previous {
-            self.fullest.remove(&previous);
+        if let Some(old_rank) = rank(connections) {
+            self.fullest.remove(&old_rank);
         }
-        match after {
-            Some(after) => {
-                self.fullest.insert(after);
-            }
-            None => {
-                self.by_network.remove(&network);
-            }
+        self.len -= connections.len();
+        let has_changed = change(connections);
+        assert!(has_changed, "each connection is in the pool exactly once");
+        self.len += connections.len();
+        self.fullest.extend(rank(connections));
+        if connections.is_empty() {
+            self.by_network.remove(&network);
         }
     }
 }

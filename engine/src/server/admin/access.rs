@@ -20,6 +20,7 @@ use std::net::{IpAddr, SocketAddr};
 use futures_lite::future::block_on;
 use gridkv_core::commands::table::command_of;
 
+use super::routes::Response;
 use super::{HttpRequest, Method};
 use crate::api::handle::Handle;
 use crate::config::{ClientCertificates, Config};
@@ -28,17 +29,15 @@ use crate::runtime::state::CoreState;
 /// Domains that cannot be registered publicly, and the Kubernetes service domain.
 const PRIVATE_DOMAINS: [&str; 5] = [".localhost", ".local", ".internal", ".home.arpa", ".svc"];
 
-/// The reason for rejecting a request.
 pub(super) struct Refusal {
-    pub(super) status: u16,
-    pub(super) text: String,
+    pub(super) response: Response,
     /// True if the password was wrong, in which case the response must be delayed.
     pub(super) is_wrong_password: bool,
 }
 
 impl Refusal {
-    fn new(status: u16, text: impl Into<String>) -> Self {
-        Self { status, text: text.into(), is_wrong_password: false }
+    fn forbidden(text: &str) -> Self {
+        Self { response: Response::line(403, text), is_wrong_password: false }
     }
 }
 
@@ -58,30 +57,27 @@ pub(super) fn check(
     let is_cross_site_post = request.method == Method::Post
         && request.fetch_site.as_deref().is_some_and(|it| !matches!(it, "same-origin" | "none"));
     if request.origin.as_deref().is_some_and(is_foreign) || is_cross_site_post {
-        return Err(Refusal::new(403, "cross-site requests are not allowed\n"));
+        return Err(Refusal::forbidden("cross-site requests are not allowed"));
     }
-    let allows_anonymous = node.server().users.allow_anonymous();
-    if allows_anonymous {
+    if node.server().users.allow_anonymous() {
         if !client.ip().to_canonical().is_loopback() && is_protected(handle) {
-            let text = "this node has no password, so it accepts only local requests, except for /healthz and \
-                        /readyz; set a password (--password, GRIDKV_PASSWORD) or use --protected-mode no\n";
-            return Err(Refusal::new(403, text));
+            let text = "this node has no password, so it accepts only local requests, except for \
+                        /healthz and /readyz; set a password (--password, GRIDKV_PASSWORD) or use \
+                        --protected-mode no";
+            return Err(Refusal::forbidden(text));
         }
-        if !host.is_none_or(|host| is_safe_host(host, &node.config)) {
-            let text = "this node has no password, so it rejects public host names; use its IP address, set \
-                        a password, or configure the name with --announce\n";
-            return Err(Refusal::new(403, text));
+        if host.is_some_and(|host| !is_safe_host(host, &node.config)) {
+            let text = "this node has no password, so it rejects public host names; use its IP \
+                        address, set a password, or configure the name with --announce";
+            return Err(Refusal::forbidden(text));
         }
     }
     if requires_authentication(handle) { check_user(request, handle) } else { Ok(()) }
 }
 
 fn requires_authentication(handle: &Handle) -> bool {
-    handle
-        .node()
-        .config
-        .admin_auth
-        .unwrap_or_else(|| !handle.node().server().users.allow_anonymous())
+    let node = handle.node();
+    node.config.admin_auth.unwrap_or_else(|| !node.server().users.allow_anonymous())
 }
 
 /// Returns the user of a request that passed [`check`], for logging. Returns `None` if the port
@@ -126,18 +122,14 @@ fn check_user(request: &HttpRequest, handle: &Handle) -> Result<(), Refusal> {
     };
     let Some(user) = handle.node().server().users.authenticate(name, password) else {
         let text = "authentication required; with the gridkv command, set the password in \
-                    GRIDKV_PASSWORD and the user with --admin USER@ADDR\n";
+                    GRIDKV_PASSWORD and the user with --admin USER@ADDR";
         let is_wrong_password = request.credentials.is_some();
-        return Err(Refusal { is_wrong_password, ..Refusal::new(401, text) });
+        return Err(Refusal { response: Response::line(401, text), is_wrong_password });
     };
-    let command_name: &[u8] = if request.method == Method::Get { b"INFO" } else { b"SHUTDOWN" };
-    let command = command_of(command_name, || None).expect("the command is in the table");
-    user.check(command, &[command_name]).map_err(|_| {
-        let command_name = String::from_utf8_lossy(command_name);
-        Refusal::new(
-            403,
-            format!("this request requires a user with permission to run {command_name}\n"),
-        )
+    let name = if request.method == Method::Get { "INFO" } else { "SHUTDOWN" };
+    let command = command_of(name.as_bytes(), || None).expect("the command is in the table");
+    user.check(command, &[name.as_bytes()]).map_err(|_| {
+        Refusal::forbidden(&format!("this request requires a user with permission to run {name}"))
     })
 }
 

@@ -17,9 +17,8 @@ use crate::peers::status::Status;
 use crate::runtime::clock::wall_time;
 use crate::server::commands::latency::request_stats;
 use crate::telemetry::metrics::Totals;
-use crate::telemetry::requests::{CommandLatency, RequestStats};
+use crate::telemetry::requests::RequestStats;
 
-/// Interval between samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of samples between requests for the other members' reports.
 const SAMPLES_PER_REPORT: u64 = 3;
@@ -57,35 +56,29 @@ struct Samples {
 
 /// The most recent samples.
 #[derive(Clone, Debug, Default)]
-pub(super) struct History(Arc<(Mutex<Samples>, Condvar)>);
+pub(super) struct History {
+    state: Arc<Mutex<Samples>>,
+    /// Signalled when a sample is added or recording stops.
+    changed: Arc<Condvar>,
+}
 
 impl History {
     fn guard(&self) -> MutexGuard<'_, Samples> {
         // Poisoning is harmless: a panic under the lock leaves a sample either added or not.
-        self.0.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes samples until [`History::end`].
     pub(super) fn record(&self, handle: &Handle) {
         let mut previous = block_on(request_stats(handle)).unwrap_or_default();
         let mut verdicts = Verdicts::new(Instant::now());
-        while self.wait_interval(SAMPLE_INTERVAL) {
+        while self.wait_interval() {
             // A stopped or hung core yields no sample, and the page shows the gap.
-            if let Ok((mut sample, now)) = block_on(observe(handle, &previous)) {
+            if let Ok((sample, now)) = block_on(observe(handle, &previous)) {
                 previous = now;
                 handle.node().reports().set_times(sample.p99());
-                let mut guard = self.guard();
-                let sample_number = guard.next_number;
-                sample.number = sample_number;
-                guard.next_number += 1;
-                guard.samples.push_back(sample);
-                if guard.samples.len() > SAMPLE_COUNT {
-                    guard.samples.pop_front();
-                }
-                drop(guard);
-                self.0.1.notify_all();
-                let is_due = sample_number.is_multiple_of(SAMPLES_PER_REPORT);
-                if is_due && handle.is_replicated() {
+                let number = self.push(sample);
+                if number.is_multiple_of(SAMPLES_PER_REPORT) && handle.is_replicated() {
                     // This fails if the node has not joined a cluster yet.
                     let _ = block_on(crate::peers::reports::poll_reports(handle));
                 }
@@ -96,19 +89,32 @@ impl History {
         }
     }
 
-    /// Waits for `time`. Returns `false` if recording has stopped.
-    fn wait_interval(&self, time: Duration) -> bool {
-        let wait_result =
-            self.0.1.wait_timeout_while(self.guard(), time, |guard| !guard.is_stopped);
-        !wait_result.unwrap_or_else(PoisonError::into_inner).0.is_stopped
+    /// Appends a sample and returns the sequence number assigned to it.
+    fn push(&self, sample: Sample) -> u64 {
+        let mut state = self.guard();
+        let number = state.next_number;
+        state.next_number += 1;
+        state.samples.push_back(Sample { number, ..sample });
+        if state.samples.len() > SAMPLE_COUNT {
+            state.samples.pop_front();
+        }
+        self.changed.notify_all();
+        number
+    }
+
+    /// Waits until the next sample is due. Returns `false` if recording has stopped.
+    fn wait_interval(&self) -> bool {
+        let is_running = |state: &mut Samples| !state.is_stopped;
+        let result = self.changed.wait_timeout_while(self.guard(), SAMPLE_INTERVAL, is_running);
+        !result.unwrap_or_else(PoisonError::into_inner).0.is_stopped
     }
 
     /// Returns the samples from `number` on, waiting up to two intervals for one to arrive. Returns
     /// `None` if recording has stopped.
     pub(super) fn since(&self, number: u64) -> Option<Vec<Sample>> {
         let must_wait = |guard: &mut Samples| !guard.is_stopped && guard.next_number <= number;
-        let wait_result = self.0.1.wait_timeout_while(self.guard(), 2 * SAMPLE_INTERVAL, must_wait);
-        let (guard, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
+        let result = self.changed.wait_timeout_while(self.guard(), 2 * SAMPLE_INTERVAL, must_wait);
+        let (guard, _) = result.unwrap_or_else(PoisonError::into_inner);
         let new = guard.samples.iter().filter(|sample| sample.number >= number);
         (!guard.is_stopped).then(|| new.cloned().collect())
     }
@@ -116,12 +122,11 @@ impl History {
     /// Stops recording, and wakes all threads that wait for a sample.
     pub(super) fn end(&self) {
         self.guard().is_stopped = true;
-        self.0.1.notify_all();
+        self.changed.notify_all();
     }
 }
 
 impl Sample {
-    /// Returns the sequence number of the next sample.
     pub(super) const fn next(&self) -> u64 {
         self.number + 1
     }
@@ -129,29 +134,33 @@ impl Sample {
     /// Returns the p99 read and write latency in microseconds, or 0 if there were no requests.
     fn p99(&self) -> [u32; 2] {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it saturates")]
-        [0, 1].map(|at| self.latencies[at].map_or(0, |it| it[1].ceil() as u32))
+        [0, 1].map(|group| self.latencies[group].map_or(0, |[_, p99, _]| p99.ceil() as u32))
     }
 }
 
 /// Takes a sample. `previous` holds the cumulative latency histograms at the previous sample.
+#[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
 async fn observe(
     handle: &Handle,
     previous: &RequestStats,
 ) -> Result<(Sample, RequestStats), Error> {
-    let (now, totals) = (request_stats(handle).await?, Totals::collect(handle).await?);
+    let current = request_stats(handle).await?;
+    let totals = Totals::collect(handle).await?;
     let mut rates = [0.0; 3];
     let mut latencies = [None; 3];
-    for (at, ((_, now), (_, previous))) in
-        now.families().iter().zip(previous.families()).enumerate()
-    {
-        let since = since(now, &previous);
-        rates[at] = count(&since) / SAMPLE_INTERVAL.as_secs_f64();
-        latencies[at] = (!since.histogram.is_empty()).then(|| quantiles(&since));
+    let families = current.families().into_iter().zip(previous.families());
+    for (group, ((_, after), (_, before))) in families.enumerate() {
+        let mut delta = after.histogram.clone();
+        if delta.subtract(&before.histogram).is_err() {
+            // The statistics were reset since the previous sample.
+            delta = after.histogram;
+        }
+        let micros = |quantile| delta.value_at_quantile(quantile) as f64 / 1_000.0;
+        rates[group] = delta.len() as f64 / SAMPLE_INTERVAL.as_secs_f64();
+        latencies[group] = (!delta.is_empty()).then(|| [0.5, 0.99, 0.999].map(micros));
     }
-    let members = match handle.is_replicated() {
-        true => Status::collect(handle).await?.members,
-        false => Vec::new(),
-    };
+    let members =
+        if handle.is_replicated() { Status::collect(handle).await?.members } else { Vec::new() };
     let sample = Sample {
         number: 0,
         at: wall_time().as_millis(),
@@ -164,24 +173,5 @@ async fn observe(
         disk_bytes: totals.all.log.map_or(0, |log| log.disk_bytes),
         members: members.into_iter().map(|it| (it.id, it.state)).collect(),
     };
-    Ok((sample, now))
-}
-
-/// Returns the difference between two histograms, or all of `now` if they were reset in between.
-fn since(now: &CommandLatency, previous: &CommandLatency) -> CommandLatency {
-    let mut since = now.clone();
-    if since.histogram.subtract(&previous.histogram).is_err() {
-        since = now.clone();
-    }
-    since
-}
-
-#[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
-fn count(times: &CommandLatency) -> f64 {
-    times.histogram.len() as f64
-}
-
-#[expect(clippy::cast_precision_loss, reason = "f64 is precise enough")]
-fn quantiles(times: &CommandLatency) -> [f64; 3] {
-    [0.5, 0.99, 0.999].map(|it| times.histogram.value_at_quantile(it) as f64 / 1_000.0)
+    Ok((sample, current))
 }

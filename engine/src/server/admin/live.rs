@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 
 use futures_lite::future::block_on;
+use gridkv_core::commands::text;
 use gridkv_core::error::Error;
 use serde::Serialize;
 
@@ -31,7 +32,9 @@ struct Event {
     /// The samples that the page does not have yet.
     samples: Vec<Sample>,
     slow: Vec<Slow>,
+    /// Hot keys with their requests per second.
     hot: Vec<(String, f64)>,
+    /// Large keys with their sizes in bytes.
     big: Vec<(String, usize)>,
     config: String,
 }
@@ -57,8 +60,8 @@ pub(super) fn stream(out: &mut impl Write, handle: &Handle, history: &History) -
     loop {
         next = samples.last().map_or(next, Sample::next);
         let Ok(event) = block_on(event(handle, samples)) else { return Ok(()) };
-        let text = serde_json::to_string(&event)?;
-        out.write_all(format!("data: {text}\n\n").as_bytes())?;
+        let json = serde_json::to_string(&event)?;
+        out.write_all(format!("data: {json}\n\n").as_bytes())?;
         out.flush()?;
         let Some(new) = history.since(next) else { return Ok(()) };
         samples = new;
@@ -68,32 +71,27 @@ pub(super) fn stream(out: &mut impl Write, handle: &Handle, history: &History) -
 /// Collects the data of one event from all cores.
 async fn event(handle: &Handle, samples: Vec<Sample>) -> Result<Event, Error> {
     let overview = Overview::collect(handle).await?;
-    let lossy_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    let slow = |runtime: &mut ServerCore| {
-        let entries = runtime.state.recorder.requests.slowlog.entries(LogKind::Slow);
+    let slow = |host: &mut ServerCore| {
+        let entries = host.state.recorder.requests.slowlog.entries(LogKind::Slow);
         entries.take(ROW_COUNT).cloned().collect::<Vec<SlowEntry>>()
     };
-    let mut slow: Vec<SlowEntry> = handle.on_all_cores(slow).await?.into_iter().flatten().collect();
+    let mut slow = handle.on_all_cores(slow).await?.concat();
     slow.sort_by_key(|entry| std::cmp::Reverse(entry.at));
     slow.truncate(ROW_COUNT);
-    let slow = slow.into_iter().map(|entry| Slow {
-        at: entry.at.as_millis(),
-        micros: entry.amount,
-        words: name_and_keys(&entry.arguments.iter().map(Vec::as_slice).collect::<Vec<_>>())
-            .into_iter()
-            .map(lossy_text)
-            .collect(),
-        client: entry.client_address,
+    let slow = slow.into_iter().map(|entry| {
+        let args: Vec<&[u8]> = entry.arguments.iter().map(Vec::as_slice).collect();
+        let words = name_and_keys(&args).into_iter().map(text).collect();
+        Slow { at: entry.at.as_millis(), micros: entry.amount, words, client: entry.client_address }
     });
     let hot = hot_keys(handle, ROW_COUNT).await?;
     let big = big_keys(handle, ROW_COUNT).await?;
-    let config = |runtime: &mut ServerCore| runtime.state.settings.to_string();
+    let config = |host: &mut ServerCore| host.state.settings.to_string();
     Ok(Event {
         overview,
         samples,
         slow: slow.collect(),
-        hot: hot.into_iter().map(|it| (lossy_text(&it.key), it.per_second)).collect(),
-        big: big.into_iter().map(|(key, bytes)| (lossy_text(&key), bytes)).collect(),
+        hot: hot.into_iter().map(|it| (text(&it.key), it.per_second)).collect(),
+        big: big.into_iter().map(|(key, bytes)| (text(&key), bytes)).collect(),
         config: handle.on_core(0, config).await?,
     })
 }

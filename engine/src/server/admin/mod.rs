@@ -9,9 +9,8 @@
 //!   which also bounds the cost of a probe.
 //! - [`access`]: authentication and authorization.
 //!
-//! Only then does a request take one of the [`SERVED_COUNT_MAX`] slots. A client that does not read
-//! its response is disconnected after [`WRITE_TIMEOUT`]. If the process runs out of file
-//! descriptors, `accept` is retried after a short delay.
+//! Only then does a request take one of the [`SERVED_COUNT_MAX`] slots and reach its endpoint in
+//! [`routes`]. A client that does not read its response is disconnected after [`WRITE_TIMEOUT`].
 
 mod access;
 #[cfg(test)]
@@ -20,6 +19,7 @@ mod history;
 mod live;
 mod overview;
 mod pending;
+mod routes;
 mod unidentified;
 mod verdicts;
 
@@ -32,23 +32,18 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use futures_lite::future::block_on;
 use gridkv_core::acl::denied::{Denied, Reason};
 use percent_encoding::percent_decode_str;
 
 use self::access::{Refusal, check};
 use self::history::History;
-use self::overview::Overview;
 use self::pending::{PendingConnection, PendingConnections, PollResult};
+use self::routes::Response;
 use self::unidentified::UnidentifiedClients;
 use crate::api::handle::Handle;
-use crate::api::health::Health;
 use crate::error::OpenError;
-use crate::peers::changes::AdminRequest;
-use crate::runtime::clock::wall_time;
 use crate::runtime::sockets::listen::listen;
-use crate::runtime::sockets::tls::Identity;
-use crate::runtime::sockets::tls::identify;
+use crate::runtime::sockets::tls::{Identity, identify};
 
 /// Timeouts for a single write and for a complete response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -62,9 +57,9 @@ const NICE: i32 = 10;
 /// Maximum number of connections accepted before pending connections are polled again.
 const ACCEPT_BATCH_MAX: usize = 64;
 
+/// Delay after a failed `accept`, which usually means that the process is out of descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Delay before responding to a wrong password.
 const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(300);
 
 /// Maximum size of a request head in bytes, and maximum number of headers.
@@ -104,11 +99,6 @@ struct Service {
 }
 
 impl Admin {
-    /// Starts serving on `address`.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the address is in use or cannot be listened on.
     pub(crate) fn start(address: SocketAddr, handle: Handle) -> Result<Self, OpenError> {
         let config = &handle.node().config;
         let tls = config.admin_tls.then(|| identify(&config.tls)).transpose();
@@ -117,33 +107,30 @@ impl Admin {
         let listen_error =
             |source| OpenError::Listen { address: address.to_string(), option: "admin", source };
         listener.set_nonblocking(true).map_err(listen_error)?;
-        let address = listener.local_addr().ok();
-        let is_stopping = Arc::new(AtomicBool::new(false));
-        let (accepting, stopping) = (Arc::clone(&listener), Arc::clone(&is_stopping));
-        let history = History::default();
-        let thread = |name: &str| std::thread::Builder::new().name(name.to_owned());
-        let mut admin =
-            Self { listener, is_stopping, history: history.clone(), threads: Vec::new(), address };
-        let (recorder_history, recorder_handle) = (history.clone(), handle.clone());
-        let recorder =
-            thread("gridkv-history").spawn(move || recorder_history.record(&recorder_handle));
-        admin.threads.push(recorder.map_err(listen_error)?);
-        let (served_count, page_count) = (AtomicUsize::new(0), AtomicUsize::new(0));
-        let probe_count = AtomicUsize::new(0);
-        let unidentified = UnidentifiedClients::new();
+        // Created first, so that an early return stops the threads that have started.
+        let mut admin = Self {
+            address: listener.local_addr().ok(),
+            listener: Arc::clone(&listener),
+            is_stopping: Arc::default(),
+            history: History::default(),
+            threads: Vec::new(),
+        };
         let service = Arc::new(Service {
             handle,
             tls,
-            history,
-            unidentified,
-            served_count,
-            probe_count,
-            page_count,
+            history: admin.history.clone(),
+            unidentified: UnidentifiedClients::new(),
+            served_count: AtomicUsize::new(0),
+            probe_count: AtomicUsize::new(0),
+            page_count: AtomicUsize::new(0),
         });
-        let pending = PendingConnections::new(&accepting).map_err(listen_error)?;
-        let accepting = move || accept(&accepting, pending, &service, &stopping);
-        let unidentified = thread("gridkv-admin").spawn(accepting);
-        admin.threads.push(unidentified.map_err(listen_error)?);
+        let shared = Arc::clone(&service);
+        let sampler = spawn("gridkv-history", move || shared.history.record(&shared.handle));
+        admin.threads.push(sampler.map_err(listen_error)?);
+        let pending = PendingConnections::new(&listener).map_err(listen_error)?;
+        let is_stopping = Arc::clone(&admin.is_stopping);
+        let run = move || accept(&listener, pending, &service, &is_stopping);
+        admin.threads.push(spawn("gridkv-admin", run).map_err(listen_error)?);
         Ok(admin)
     }
 
@@ -164,6 +151,17 @@ impl Drop for Admin {
             let _ = thread.join();
         }
     }
+}
+
+fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+    std::thread::Builder::new().name(name.to_owned()).spawn(run)
+}
+
+/// Runs `work`, or returns `None` if `count_max` calls with this counter are already running.
+fn with_limit<T>(count: &AtomicUsize, count_max: usize, work: impl FnOnce() -> T) -> Option<T> {
+    let result = (count.fetch_add(1, Ordering::AcqRel) < count_max).then(work);
+    count.fetch_sub(1, Ordering::AcqRel);
+    result
 }
 
 /// Accepts connections until `is_stopping` is set, and closes those that miss their deadline.
@@ -226,7 +224,7 @@ fn accept(
 fn start(connection: PendingConnection, service: &Arc<Service>) {
     let PendingConnection { stream, client, number } = connection;
     let shared = Arc::clone(service);
-    let started = std::thread::Builder::new().name("gridkv-admin".to_owned()).spawn(move || {
+    let started = spawn("gridkv-admin", move || {
         let served =
             stream.set_write_timeout(Some(WRITE_TIMEOUT)).and_then(|()| match &shared.tls {
                 None => serve(stream, number, client, &shared),
@@ -251,85 +249,59 @@ fn serve(
     service: &Service,
 ) -> io::Result<()> {
     let Some(request) = read_request(&mut stream)? else {
-        let text = "expected an HTTP/1 GET or POST request\n";
-        return respond(&mut stream, TEXT, 400, text);
+        let response = Response::line(400, "expected an HTTP/1 GET or POST request");
+        return respond(&mut stream, TEXT, &response);
     };
-    if request.is_probe() {
-        // The request is complete, so the deadline no longer applies, however long a busy node
-        // takes to respond.
-        if !service.unidentified.release(number) {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        let (status, text) = if service.probe_count.fetch_add(1, Ordering::AcqRel) < PROBE_COUNT_MAX
-        {
-            page(&request.target, &service.handle)
-        } else {
-            (503, "too many concurrent probes\n".to_owned())
-        };
-        let served = respond(&mut stream, TEXT, status, &text);
-        service.probe_count.fetch_sub(1, Ordering::AcqRel);
-        return served;
-    }
-    if let Err(Refusal { status, text, is_wrong_password }) =
-        check(&request, &service.handle, client)
-    {
-        let reason = if status == 401 { Reason::Login } else { Reason::Command };
+    if let Err(Refusal { response, is_wrong_password }) = check(&request, &service.handle, client) {
+        let reason = if response.status == 401 { Reason::Login } else { Reason::Command };
         let denied = Denied::new(reason, request.target.as_bytes());
         let refusals = &service.handle.node().server().users.refusals;
         refusals.note(denied, "admin", None, client.to_string(), Instant::now());
         if is_wrong_password {
             service.unidentified.delay(number, WRONG_PASSWORD_DELAY);
         }
-        return respond(&mut stream, TEXT, status, &text);
+        return respond(&mut stream, TEXT, &response);
     }
+    // The deadline no longer applies, however long a busy node takes to respond.
     if !service.unidentified.release(number) {
         return Err(io::ErrorKind::TimedOut.into());
     }
-    let served_count = service.served_count.fetch_add(1, Ordering::AcqRel);
-    let served = if served_count < SERVED_COUNT_MAX {
-        serve_allowed(&mut stream, &request, client, service)
+    let (count, count_max, overloaded) = if request.is_probe() {
+        (&service.probe_count, PROBE_COUNT_MAX, "too many concurrent probes")
     } else {
-        respond(&mut stream, TEXT, 503, "too many concurrent requests; try again\n")
+        (&service.served_count, SERVED_COUNT_MAX, "too many concurrent requests; try again")
     };
-    service.served_count.fetch_sub(1, Ordering::AcqRel);
-    served
+    with_limit(count, count_max, || serve_allowed(&mut stream, &request, client, service))
+        .unwrap_or_else(|| respond(&mut stream, TEXT, &Response::unavailable(overloaded)))
 }
 
-/// Serves an authorized request.
 fn serve_allowed(
     stream: &mut (impl Read + Write),
     request: &HttpRequest,
     client: SocketAddr,
     service: &Service,
 ) -> io::Result<()> {
-    let (status, body) = match request.method {
-        Method::Get => page(&request.target, &service.handle),
-        Method::Post => {
-            let (status, body) = order(&request.target, &service.handle);
-            let order = percent_decode_str(request.target.trim_start_matches('/'));
-            let order = order.decode_utf8_lossy().escape_debug().to_string();
-            let user = access::user_of(request, &service.handle);
-            let user = user.map(|name| format!("{name} at ")).unwrap_or_default();
-            let event_text =
-                format!("{user}{} requested {order}: {}", client.ip(), body.trim_end());
-            service.handle.node().events().note(event_text);
-            (status, body)
-        }
-    };
-    match (status, request.target.as_str()) {
+    let Service { handle, history, page_count, .. } = service;
+    let route = if request.method == Method::Get { routes::get } else { routes::post };
+    let response = route(&request.target, handle).unwrap_or_else(Response::unavailable);
+    if request.method == Method::Post {
+        let command = percent_decode_str(request.target.trim_start_matches('/'));
+        let command = command.decode_utf8_lossy().escape_debug().to_string();
+        let user = access::user_of(request, handle);
+        let user = user.map(|name| format!("{name} at ")).unwrap_or_default();
+        let text =
+            format!("{user}{} requested {command}: {}", client.ip(), response.body.trim_end());
+        handle.node().events().note(text);
+    }
+    match (response.status, request.target.as_str()) {
         (200, "/live") => {
-            let page_count = service.page_count.fetch_add(1, Ordering::AcqRel);
-            let streamed = if page_count < PAGE_COUNT_MAX {
-                live::stream(stream, &service.handle, &service.history)
-            } else {
-                // The browser reconnects after a delay.
-                respond(stream, TEXT, 503, "")
-            };
-            service.page_count.fetch_sub(1, Ordering::AcqRel);
-            streamed
+            // After a 503, the browser reconnects with a delay.
+            let overloaded = Response { status: 503, body: String::new() };
+            with_limit(page_count, PAGE_COUNT_MAX, || live::stream(stream, handle, history))
+                .unwrap_or_else(|| respond(stream, TEXT, &overloaded))
         }
-        (200, "/") => respond(stream, PAGE, status, &body),
-        _ => respond(stream, TEXT, status, &body),
+        (200, "/") => respond(stream, PAGE, &response),
+        _ => respond(stream, TEXT, &response),
     }
 }
 
@@ -337,10 +309,11 @@ const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Content type of the status page. Its security policy allows no fetches other than the event
 /// stream.
 const PAGE: &str = "text/html; charset=utf-8\r\nContent-Security-Policy: default-src 'none'; \
-                    style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; img-src data:";
+                    style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'; \
+                    img-src data:";
 
-/// Sends a response with the content type `kind`.
-fn respond(stream: &mut impl Write, kind: &str, status: u16, body: &str) -> io::Result<()> {
+fn respond(stream: &mut impl Write, content_type: &str, response: &Response) -> io::Result<()> {
+    let Response { status, body } = response;
     let reason = match status {
         200 => "OK",
         400 => "Bad Request",
@@ -351,7 +324,7 @@ fn respond(stream: &mut impl Write, kind: &str, status: u16, body: &str) -> io::
         _ => "Service Unavailable",
     };
     let head = format!(
-        "HTTP/1.1 {status} {reason}\r\nContent-Type: {kind}\r\n\
+        "HTTP/1.1 {status} {reason}\r\nContent-Type: {content_type}\r\n\
          Content-Length: {}\r\nConnection: close\r\n\r\n",
         body.len()
     );
@@ -376,6 +349,7 @@ enum Method {
 struct HttpRequest {
     method: Method,
     target: String,
+    /// User name and password.
     credentials: Option<(Vec<u8>, Vec<u8>)>,
     /// The `Host` header: the address that the client requested.
     host: Option<String>,
@@ -448,143 +422,4 @@ fn read_request(stream: &mut impl Read) -> io::Result<Option<HttpRequest>> {
         }
     }
     Ok(None)
-}
-
-/// Returns the status code and body for a GET request.
-fn page(target: &str, handle: &Handle) -> (u16, String) {
-    let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    match path {
-        "/" => (200, live::page()),
-        // The caller streams the events.
-        "/live" => (200, String::new()),
-        "/metrics" => metrics(handle, query),
-        "/status" => status(handle),
-        "/healthz" => health(handle),
-        "/readyz" => readiness(handle, Health::is_ready),
-        "/readyz/writes" => readiness(handle, Health::takes_writes),
-        _ => (
-            404,
-            "not found; available paths: /, /metrics, /status, /healthz, /readyz\n".to_owned(),
-        ),
-    }
-}
-
-/// Executes an operator command sent by `gridkv drain`, `release`, `remove` and similar subcommands.
-fn order(target: &str, handle: &Handle) -> (u16, String) {
-    let (path, query) = target.split_once('?').unwrap_or((target, ""));
-    let value = |name: &str| {
-        let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-        let (_, text) = pairs.into_iter().find(|(key, _)| *key == name)?;
-        Some(percent_decode_str(text).decode_utf8_lossy().into_owned())
-    };
-    let member = || value("member").filter(|it| !it.is_empty());
-    let is_set = |name| value(name).is_some_and(|it| it == "true");
-    let (is_forced, accepts_loss) = (is_set("force"), is_set("accept_loss"));
-    if path == "/snapshot" {
-        let Some(name) = value("name") else {
-            return (400, "missing parameter name=NAME\n".to_owned());
-        };
-        return match crate::peers::backup::snapshot_cluster(handle, &name) {
-            Ok(directories) => (200, directories + "\n"),
-            Err(message) => (409, message + "\n"),
-        };
-    }
-    if path == "/drain" {
-        let is_draining = value("undo").is_none_or(|it| it != "true");
-        return match block_on(handle.drain(is_draining)) {
-            Ok(()) if is_draining => {
-                (200, "draining: clients are directed to other nodes\n".to_owned())
-            }
-            Ok(()) => (200, "no longer draining: clients are served again\n".to_owned()),
-            Err(error) => (503, format!("{error}\n")),
-        };
-    }
-    let order = match (path, member()) {
-        ("/leave", _) => AdminRequest::Leave { is_forced },
-        ("/remove", Some(member)) => AdminRequest::Remove { member, is_forced, accepts_loss },
-        ("/revoke", Some(member)) => AdminRequest::Revoke { member, accepts_loss },
-        ("/cancel", Some(member)) => AdminRequest::Stay { member },
-        ("/replicas", _) => {
-            let number = |name| value(name).map_or(Some(0), |text| text.parse::<u8>().ok());
-            match (number("count"), number("min_copies")) {
-                (Some(count), Some(write_replicas_min)) => {
-                    AdminRequest::Replicas(count, write_replicas_min)
-                }
-                _ => return (400, "expected count=N and optionally min_copies=M\n".to_owned()),
-            }
-        }
-        ("/repair", _) => return repair(handle, value("id")),
-        ("/recover", _) => AdminRequest::AcceptLoss,
-        ("/remove" | "/revoke" | "/cancel", None) => {
-            return (400, "missing parameter member=NAME\n".to_owned());
-        }
-        _ => {
-            let operations = "/drain, /leave, /remove, /revoke, /cancel, /replicas, /repair, /recover, \
-                         /snapshot";
-            return (404, format!("not found; available operations: {operations}\n"));
-        }
-    };
-    match block_on(crate::peers::changes::order(handle, order)) {
-        Ok(Ok(summary)) => (200, summary + "\n"),
-        Ok(Err(message)) => (409, message + "\n"),
-        Err(error) => (503, format!("{error}\n")),
-    }
-}
-
-/// Starts a repair, or resumes the one with this `id`. Returns its status as a JSON object.
-fn repair(handle: &Handle, id: Option<String>) -> (u16, String) {
-    if !handle.is_replicated() {
-        return (409, "this node is not part of a cluster\n".to_owned());
-    }
-    let Ok(id) = id.map_or_else(|| Ok(wall_time().as_millis()), |id| id.parse()) else {
-        return (400, "id must be a number\n".to_owned());
-    };
-    match block_on(crate::peers::repair::repair(handle, id)) {
-        Ok(status) => (200, format!("{}\n", serde_json::json!(status))),
-        Err(error) => (503, format!("{error}\n")),
-    }
-}
-
-fn metrics(handle: &Handle, query: &str) -> (u16, String) {
-    match block_on(handle.render_metrics(query == "per_core=1")) {
-        Ok(text) => (200, text),
-        Err(error) => (503, format!("{error}\n")),
-    }
-}
-
-/// Returns the node's health, members, shards and replication lag as a JSON object.
-fn status(handle: &Handle) -> (u16, String) {
-    match block_on(Overview::collect(handle)) {
-        Ok(overview) => match serde_json::to_string(&overview) {
-            Ok(text) => (200, text + "\n"),
-            Err(error) => (503, format!("{error}\n")),
-        },
-        Err(error) => (503, format!("{error}\n")),
-    }
-}
-
-/// Serves the liveness probe. The node is alive if every core is running.
-fn health(handle: &Handle) -> (u16, String) {
-    let stopped = handle.stopped_cores();
-    if stopped.is_empty() {
-        (200, "ok\n".to_owned())
-    } else {
-        (503, format!("stopped cores: {stopped:?}\n"))
-    }
-}
-
-/// Serves a readiness probe: see [`Health::is_ready`], and [`Health::takes_writes`] for clients
-/// that write.
-fn readiness(handle: &Handle, is_ready: fn(&Health) -> bool) -> (u16, String) {
-    match block_on(handle.health()) {
-        Ok(health) if is_ready(&health) => match &health.writes_refused {
-            Some(message) => (200, format!("ready for reads and deletions; {message}\n")),
-            None => (200, "ready\n".to_owned()),
-        },
-        Ok(health) if health.reasons().is_empty() => {
-            (503, "waiting for the other members to learn about this node\n".to_owned())
-        }
-        Ok(health) => (503, health.reasons().join("\n") + "\n"),
-        Err(error) => (503, format!("{error}\n")),
-    }
 }

@@ -10,6 +10,7 @@ use crate::peers::status::Status;
 use crate::server::driver::ServerCore;
 use crate::telemetry::metrics::Totals;
 
+/// The JSON object served at `/status`. The serialized names are a public interface.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Overview {
     /// One of `ok`, `degraded` or `down`.
@@ -33,7 +34,8 @@ pub(crate) struct Overview {
     cores: usize,
     /// Average number of busy cores.
     busy_cores: f64,
-    /// Cluster-wide totals. `None` for a standalone node.
+    /// `None` for a standalone node.
+    #[serde(rename = "together")]
     together: Option<ClusterTotals>,
     /// Recent events, newest first.
     events: Vec<Event>,
@@ -51,6 +53,7 @@ struct ClusterTotals {
     /// The smallest free disk space of any member, in bytes.
     free_bytes: Option<u64>,
     /// The lowest replica count of any key, and the replication factor.
+    #[serde(rename = "copies")]
     copies: Option<(usize, usize)>,
 }
 
@@ -77,7 +80,7 @@ impl Overview {
         let health = handle.health().await?;
         let status = Status::collect(handle).await?;
         let totals = Totals::collect(handle).await?;
-        let memory_limit = |runtime: &mut ServerCore| runtime.state.settings.max_memory;
+        let memory_limit = |host: &mut ServerCore| host.state.settings.max_memory;
         let memory_limit = handle.on_core(0, memory_limit).await?;
         let together = match handle.is_replicated() {
             true => Some(ClusterTotals::collect(handle, &status).await?),

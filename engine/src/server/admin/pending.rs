@@ -23,15 +23,12 @@ const LISTENER: u64 = u64::MAX;
 /// Maximum number of events per `epoll_wait`.
 const EVENT_COUNT_MAX: usize = 64;
 
-/// An accepted connection.
 pub(super) struct PendingConnection {
     pub(super) stream: TcpStream,
     pub(super) client: SocketAddr,
-    /// The ID assigned when the connection was admitted.
     pub(super) number: u64,
 }
 
-/// The pending connections of a listener.
 pub(super) struct PendingConnections {
     epoll: OwnedFd,
     waiting: BTreeMap<u64, PendingConnection>,
@@ -57,9 +54,6 @@ pub(super) struct PollResult {
 }
 
 impl PendingConnections {
-    /// # Errors
-    ///
-    /// Fails if the process is out of file descriptors or memory.
     pub(super) fn new(listener: &TcpListener) -> io::Result<Self> {
         let epoll = epoll::create(CreateFlags::CLOEXEC)?;
         epoll::add(&epoll, listener, EventData::new_u64(LISTENER), EventFlags::IN)?;
@@ -68,10 +62,6 @@ impl PendingConnections {
 
     /// Starts watching a connection. If its request has already arrived, the next [`Self::wait`]
     /// returns it.
-    ///
-    /// # Errors
-    ///
-    /// Fails if epoll cannot register another descriptor.
     pub(super) fn add(&mut self, connection: PendingConnection) -> io::Result<()> {
         let flags = EventFlags::IN | EventFlags::RDHUP | EventFlags::ET;
         epoll::add(&self.epoll, &connection.stream, EventData::new_u64(connection.number), flags)?;
@@ -79,12 +69,8 @@ impl PendingConnections {
         Ok(())
     }
 
-    /// Waits until a client connects, `timeout` elapses, or a pending connection completes its request
-    /// or closes.
-    ///
-    /// # Errors
-    ///
-    /// Returns the error from epoll.
+    /// Waits until a client connects, `timeout` elapses, or a pending connection completes its
+    /// request or closes.
     pub(super) fn wait(&mut self, timeout: Option<Duration>) -> io::Result<PollResult> {
         let timespec =
             timeout.map(|it| Timespec::try_from(it).expect("the timeout fits a timespec"));

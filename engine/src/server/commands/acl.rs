@@ -8,12 +8,12 @@ use gridkv_core::commands::table::{all, command_of};
 use gridkv_core::commands::{Flag, integer, is_word, text};
 use gridkv_core::resp::Reply;
 
-use super::SessionCall;
+use super::reply::ReplyExt as _;
+use super::{Result, SessionCall};
 
-type Result<T = ()> = std::result::Result<T, Failure>;
-
-fn texts(args: &[&[u8]]) -> Vec<String> {
-    args.iter().map(|arg| text(arg)).collect()
+/// Replies OK to a successful change of the user table.
+fn reply_outcome(call: &mut SessionCall<'_, '_>, outcome: Result<(), String>) -> Result {
+    outcome.map(|()| call.reply.ok()).map_err(|problem| Failure::text(format!("ERR {problem}")))
 }
 
 /// Converts arguments to text, rejecting invalid UTF-8. Lossy conversion would change the meaning
@@ -27,25 +27,22 @@ fn exact_texts<'w>(args: &[&'w [u8]]) -> Result<Vec<&'w str>> {
 /// `ACL SETUSER name [rule ...]`
 pub(super) fn set_user(call: &mut SessionCall<'_, '_>) -> Result {
     let args = exact_texts(&call.arguments[2..])?;
-    let set = call.state.shared.users.set(args[0], &args[1..]);
-    set.map_err(|problem| Failure::text(format!("ERR {problem}")))?;
-    call.reply.ok();
-    Ok(())
+    let outcome = call.state.shared.users.set(args[0], &args[1..]);
+    reply_outcome(call, outcome)
 }
 
 /// `ACL DELUSER name [name ...]`. Also disconnects the users' clients.
 pub(super) fn delete_user(call: &mut SessionCall<'_, '_>) -> Result {
-    let names = texts(&call.arguments[2..]);
+    let names: Vec<String> = call.arguments[2..].iter().map(|arg| text(arg)).collect();
     if names.iter().any(|name| name == DEFAULT) {
         return Err(Failure::text("ERR The 'default' user cannot be removed"));
     }
     let count = names.iter().filter(|name| call.state.shared.users.remove(name)).count();
-    call.reply.integer(i64::try_from(count).unwrap_or(i64::MAX));
+    call.reply.number(count);
     Ok(())
 }
 
 /// `ACL GETUSER name`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn get_user(call: &mut SessionCall<'_, '_>) -> Result {
     let Some(user) = call.state.shared.users.get(&text(call.arguments[2])) else {
         call.reply.null();
@@ -56,12 +53,9 @@ pub(super) fn get_user(call: &mut SessionCall<'_, '_>) -> Result {
     let reply = &mut call.reply;
     reply.map(6);
     reply.bulk(b"flags");
-    reply.array(flags.len());
-    flags.iter().for_each(|flag| reply.bulk(flag.as_bytes()));
+    reply.bulk_array(&flags);
     reply.bulk(b"passwords");
-    let passwords = user.password_digests();
-    reply.array(passwords.len());
-    passwords.iter().for_each(|digest| reply.bulk(digest.as_bytes()));
+    reply.bulk_array(&user.password_digests());
     write_selector(reply, &user.root);
     reply.bulk(b"selectors");
     reply.array(user.selectors.len());
@@ -73,14 +67,12 @@ pub(super) fn get_user(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 fn write_selector(reply: &mut Reply<'_>, selector: &Selector) {
-    let (commands, keys) = (selector.command_rules(), selector.key_rules());
-    for arg in ["commands", &commands, "keys", &keys, "channels", &selector.channel_rules()] {
-        reply.bulk(arg.as_bytes());
-    }
+    reply.bulk_entry("commands", &selector.command_rules());
+    reply.bulk_entry("keys", &selector.key_rules());
+    reply.bulk_entry("channels", &selector.channel_rules());
 }
 
 /// `ACL LIST`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn list(call: &mut SessionCall<'_, '_>) -> Result {
     let all = call.state.shared.users.all();
     call.reply.array(all.len());
@@ -91,7 +83,6 @@ pub(super) fn list(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL USERS`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn names(call: &mut SessionCall<'_, '_>) -> Result {
     let all = call.state.shared.users.all();
     call.reply.array(all.len());
@@ -100,7 +91,6 @@ pub(super) fn names(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ACL WHOAMI`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn who_am_i(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.bulk(call.client.user.name.as_bytes());
     Ok(())
@@ -124,8 +114,7 @@ pub(super) fn categories(call: &mut SessionCall<'_, '_>) -> Result {
         }
         _ => return Err(Failure::Syntax),
     };
-    call.reply.array(matching.len());
-    matching.iter().for_each(|name| call.reply.bulk(name.as_bytes()));
+    call.reply.bulk_array(&matching);
     Ok(())
 }
 
@@ -146,11 +135,8 @@ pub(super) fn dry_run(call: &mut SessionCall<'_, '_>) -> Result {
     match user.check(command, args) {
         Ok(()) => call.reply.ok(),
         Err(denied) if matches!(denied.reason, Reason::Key | Reason::Channel) => {
-            let object_kind = denied.reason.name();
-            let text = format!(
-                "User {name} has no permissions to access the '{}' {object_kind}",
-                denied.object
-            );
+            let (object, kind) = (&denied.object, denied.reason.name());
+            let text = format!("User {name} has no permissions to access the '{object}' {kind}");
             call.reply.bulk(text.as_bytes());
         }
         Err(denied) => call.reply.bulk(denied.sentence(&user).as_bytes()),
@@ -162,8 +148,8 @@ pub(super) fn dry_run(call: &mut SessionCall<'_, '_>) -> Result {
 pub(super) fn generate_password(call: &mut SessionCall<'_, '_>) -> Result {
     let bits = call.arguments.get(2).map_or(Ok(256), |arg| integer(arg))?;
     if !(1..=4_096).contains(&bits) {
-        let text = "ERR ACL GENPASS argument must be the number of bits for the output password, a positive number \
-                    up to 4096";
+        let text = "ERR ACL GENPASS argument must be the number of bits for the output password, a \
+                    positive number up to 4096";
         return Err(Failure::text(text));
     }
     let digit_count = usize::try_from(bits).expect("the number of bits is bounded").div_ceil(4);
@@ -191,46 +177,31 @@ pub(super) fn log(call: &mut SessionCall<'_, '_>) -> Result {
     let now = crate::runtime::clock::wall_time().as_millis();
     call.reply.array(refusals.len());
     for refusal in &refusals {
-        let number = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
+        let age_seconds = now.saturating_sub(refusal.last_millis) / 1_000;
         let reply = &mut call.reply;
         reply.map(10);
-        reply.bulk(b"count");
-        reply.integer(number(refusal.count));
-        for (name, value) in [
-            ("reason", refusal.denied.reason.name()),
-            ("context", refusal.context),
-            ("object", &refusal.denied.object),
-            ("username", &refusal.user),
-            ("age-seconds", &(now.saturating_sub(refusal.last_millis) / 1_000).to_string()),
-            ("client-info", &refusal.client),
-        ] {
-            reply.bulk(name.as_bytes());
-            reply.bulk(value.as_bytes());
-        }
-        for (name, value) in [
-            ("entry-id", refusal.id),
-            ("timestamp-created", refusal.at_millis),
-            ("timestamp-last-updated", refusal.last_millis),
-        ] {
-            reply.bulk(name.as_bytes());
-            reply.integer(number(value));
-        }
+        reply.number_entry("count", refusal.count);
+        reply.bulk_entry("reason", refusal.denied.reason.name());
+        reply.bulk_entry("context", refusal.context);
+        reply.bulk_entry("object", &refusal.denied.object);
+        reply.bulk_entry("username", &refusal.user);
+        reply.bulk_entry("age-seconds", &age_seconds.to_string());
+        reply.bulk_entry("client-info", &refusal.client);
+        reply.number_entry("entry-id", refusal.id);
+        reply.number_entry("timestamp-created", refusal.at_millis);
+        reply.number_entry("timestamp-last-updated", refusal.last_millis);
     }
     Ok(())
 }
 
 /// `ACL LOAD`
 pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
-    let loaded = call.state.shared.users.load();
-    loaded.map_err(|problem| Failure::text(format!("ERR {problem}")))?;
-    call.reply.ok();
-    Ok(())
+    let outcome = call.state.shared.users.load();
+    reply_outcome(call, outcome)
 }
 
 /// `ACL SAVE`
 pub(super) fn save(call: &mut SessionCall<'_, '_>) -> Result {
-    let saved = call.state.shared.users.save();
-    saved.map_err(|problem| Failure::text(format!("ERR {problem}")))?;
-    call.reply.ok();
-    Ok(())
+    let outcome = call.state.shared.users.save();
+    reply_outcome(call, outcome)
 }

@@ -11,15 +11,14 @@ use gridkv_cluster::quorum::Level;
 use gridkv_cluster::topology::endpoint::Endpoint;
 use gridkv_cluster::{Slot, Token};
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::strings::len_integer;
 use gridkv_core::commands::{integer, is_word};
 use gridkv_core::error::Error;
 use gridkv_core::resp::Reply;
 use gridkv_core::shards::Shards;
 
-use super::node::Task;
+use super::reply::ReplyExt as _;
 use super::scope::Scope;
-use super::{SessionCall, TaskCall, parse_level};
+use super::{Result, SessionCall, TaskCall, parse_level};
 use crate::api::handle::Handle;
 use crate::api::health::HealthVerdict;
 use crate::peers::redis_view::{Node, RedisClusterView};
@@ -36,7 +35,7 @@ const KEY_OVERHEAD_BYTES: usize = 16;
 const PIECE_BYTES: usize = 256 << 10;
 
 /// Returns the cluster status and the view for the client. Fails on a standalone node.
-async fn redis_view(call: &TaskCall) -> Result<(Status, RedisClusterView), Failure> {
+async fn redis_view(call: &TaskCall) -> Result<(Status, RedisClusterView)> {
     check_enabled(&call.handle)?;
     let status = Status::collect(&call.handle).await?;
     let announced = call.handle.node().config.announce.clone();
@@ -46,7 +45,7 @@ async fn redis_view(call: &TaskCall) -> Result<(Status, RedisClusterView), Failu
     Ok((status, redis_view))
 }
 
-fn check_enabled(handle: &Handle) -> Result<(), Failure> {
+fn check_enabled(handle: &Handle) -> Result {
     if handle.is_replicated() {
         return Ok(());
     }
@@ -54,71 +53,63 @@ fn check_enabled(handle: &Handle) -> Result<(), Failure> {
 }
 
 /// `CLUSTER INFO`
-pub(crate) fn info(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let (status, redis_view) = redis_view(&call).await?;
-        let counts = redis_view.counts;
-        let health = call.handle.health().await?;
-        let state = if health.verdict() == HealthVerdict::Down { "fail" } else { "ok" };
-        let lines = [
-            "cluster_enabled:1".to_owned(),
-            format!("cluster_state:{state}"),
-            format!("cluster_slots_assigned:{}", counts.assigned),
-            format!("cluster_slots_ok:{}", counts.ok),
-            format!("cluster_slots_pfail:{}", counts.suspected),
-            format!("cluster_slots_fail:{}", counts.failed),
-            format!("cluster_known_nodes:{}", redis_view.nodes.len()),
-            format!("cluster_size:{}", redis_view.masters().len()),
-            format!("cluster_current_epoch:{}", status.epoch),
-            format!("cluster_my_epoch:{}", status.epoch),
-            format!("gridkv_replicas:{}", status.replicas),
-            format!("gridkv_standing:{}", status.standing),
-            format!("gridkv_health:{health}"),
-        ];
-        call.reply(|reply| reply.bulk((lines.join("\r\n") + "\r\n").as_bytes()));
-        Ok(())
-    })
+pub(crate) async fn info(call: TaskCall) -> Result {
+    let (status, redis_view) = redis_view(&call).await?;
+    let counts = redis_view.counts;
+    let health = call.handle.health().await?;
+    let state = if health.verdict() == HealthVerdict::Down { "fail" } else { "ok" };
+    let lines = [
+        "cluster_enabled:1".to_owned(),
+        format!("cluster_state:{state}"),
+        format!("cluster_slots_assigned:{}", counts.assigned),
+        format!("cluster_slots_ok:{}", counts.ok),
+        format!("cluster_slots_pfail:{}", counts.suspected),
+        format!("cluster_slots_fail:{}", counts.failed),
+        format!("cluster_known_nodes:{}", redis_view.nodes.len()),
+        format!("cluster_size:{}", redis_view.masters().len()),
+        format!("cluster_current_epoch:{}", status.epoch),
+        format!("cluster_my_epoch:{}", status.epoch),
+        format!("gridkv_replicas:{}", status.replicas),
+        format!("gridkv_standing:{}", status.standing),
+        format!("gridkv_health:{health}"),
+    ];
+    call.reply(|reply| reply.bulk((lines.join("\r\n") + "\r\n").as_bytes()));
+    Ok(())
 }
 
 /// `CLUSTER MYID`
-pub(crate) fn my_id(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let (_, redis_view) = redis_view(&call).await?;
-        let own = redis_view.nodes.iter().find(|node| node.is_self);
-        call.reply(|reply| reply.bulk(own.map_or("", |node| node.id.as_str()).as_bytes()));
-        Ok(())
-    })
+pub(crate) async fn my_id(call: TaskCall) -> Result {
+    let (_, redis_view) = redis_view(&call).await?;
+    let own = redis_view.nodes.iter().find(|node| node.is_self);
+    call.reply(|reply| reply.bulk(own.map_or("", |node| node.id.as_str()).as_bytes()));
+    Ok(())
 }
 
 /// `CLUSTER NODES`: lists each member with the slots that it leads.
-pub(crate) fn nodes(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let (status, redis_view) = redis_view(&call).await?;
-        let masters = redis_view.masters();
-        let mut lines = String::new();
-        for (index, node) in redis_view.nodes.iter().enumerate() {
-            let Endpoint { host, port } = &node.endpoint;
-            let bus = node.address.port();
-            let name =
-                if node.endpoint.address().is_none() { format!(",{host}") } else { String::new() };
-            let own = if node.is_self { "myself,master" } else { "master" };
-            let flags = match (node.state, node.is_heard) {
-                ("alive", true) => own.to_owned(),
-                ("alive" | "suspect", _) => format!("{own},fail?"),
-                _ => format!("{own},fail"),
-            };
-            let link = if node.is_heard { "connected" } else { "disconnected" };
-            let ranges: String = masters
-                .get(&index)
-                .map_or_else(String::new, |ranges| ranges.iter().map(range_text).collect());
-            let (id, epoch) = (&node.id, status.epoch);
-            lines.push_str(&format!(
-                "{id} {host}:{port}@{bus}{name} {flags} - 0 0 {epoch} {link}{ranges}\n"
-            ));
-        }
-        call.reply(|reply| reply.bulk(lines.as_bytes()));
-        Ok(())
-    })
+pub(crate) async fn nodes(call: TaskCall) -> Result {
+    let (status, redis_view) = redis_view(&call).await?;
+    let masters = redis_view.masters();
+    let mut lines = String::new();
+    for (index, node) in redis_view.nodes.iter().enumerate() {
+        let Endpoint { host, port } = &node.endpoint;
+        let bus = node.address.port();
+        let name =
+            if node.endpoint.address().is_none() { format!(",{host}") } else { String::new() };
+        let own = if node.is_self { "myself,master" } else { "master" };
+        let flags = match (node.state, node.is_heard) {
+            ("alive", true) => own.to_owned(),
+            ("alive" | "suspect", _) => format!("{own},fail?"),
+            _ => format!("{own},fail"),
+        };
+        let link = if node.is_heard { "connected" } else { "disconnected" };
+        let ranges: String = masters.get(&index).into_iter().flatten().map(range_text).collect();
+        let (id, epoch) = (&node.id, status.epoch);
+        lines.push_str(&format!(
+            "{id} {host}:{port}@{bus}{name} {flags} - 0 0 {epoch} {link}{ranges}\n"
+        ));
+    }
+    call.reply(|reply| reply.bulk(lines.as_bytes()));
+    Ok(())
 }
 
 fn range_text((first, last): &(u16, u16)) -> String {
@@ -126,32 +117,30 @@ fn range_text((first, last): &(u16, u16)) -> String {
 }
 
 /// `CLUSTER SHARDS`: one shard per master, with the nodes that replicate all of its slots.
-pub(crate) fn shards(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let (status, redis_view) = redis_view(&call).await?;
-        call.client.scope.mark_cluster_aware(status.leaders);
-        let masters = redis_view.masters();
-        call.reply(|reply| {
-            reply.array(masters.len());
-            for (master, ranges) in &masters {
-                reply.map(2);
-                reply.bulk(b"slots");
-                reply.array(2 * ranges.len());
-                for (first, last) in ranges {
-                    reply.integer(i64::from(*first));
-                    reply.integer(i64::from(*last));
-                }
-                let replicas = redis_view.replicas_of(*master);
-                reply.bulk(b"nodes");
-                reply.array(1 + replicas.len());
-                write_node(reply, &redis_view.nodes[*master], "master");
-                for replica in replicas {
-                    write_node(reply, &redis_view.nodes[replica], "replica");
-                }
+pub(crate) async fn shards(call: TaskCall) -> Result {
+    let (status, redis_view) = redis_view(&call).await?;
+    call.client.scope.mark_cluster_aware(status.leaders);
+    let masters = redis_view.masters();
+    call.reply(|reply| {
+        reply.array(masters.len());
+        for (master, ranges) in &masters {
+            reply.map(2);
+            reply.bulk(b"slots");
+            reply.array(2 * ranges.len());
+            for (first, last) in ranges {
+                reply.integer(i64::from(*first));
+                reply.integer(i64::from(*last));
             }
-        });
-        Ok(())
-    })
+            let replicas = redis_view.replicas_of(*master);
+            reply.bulk(b"nodes");
+            reply.array(1 + replicas.len());
+            write_node(reply, &redis_view.nodes[*master], "master");
+            for replica in replicas {
+                write_node(reply, &redis_view.nodes[replica], "replica");
+            }
+        }
+    });
+    Ok(())
 }
 
 fn write_node(reply: &mut Reply<'_>, node: &Node, role: &str) {
@@ -159,50 +148,44 @@ fn write_node(reply: &mut Reply<'_>, node: &Node, role: &str) {
     let is_name = node.endpoint.address().is_none();
     let ip = if is_name { node.address.ip().to_string() } else { host.clone() };
     reply.map(if is_name { 8 } else { 7 });
-    let name = is_name.then_some(("hostname", host));
-    let texts = [("id", &node.id), ("ip", &ip), ("endpoint", host)];
-    for (key, value) in texts.into_iter().chain(name) {
-        reply.bulk(key.as_bytes());
-        reply.bulk(value.as_bytes());
+    reply.bulk_entry("id", &node.id);
+    reply.bulk_entry("ip", &ip);
+    reply.bulk_entry("endpoint", host);
+    if is_name {
+        reply.bulk_entry("hostname", host);
     }
-    reply.bulk(b"port");
-    reply.integer(i64::from(node.endpoint.port));
-    reply.bulk(b"role");
-    reply.bulk(role.as_bytes());
-    reply.bulk(b"replication-offset");
-    reply.integer(0);
-    reply.bulk(b"health");
-    reply.bulk(if node.is_heard { b"online" } else { b"fail" });
+    reply.number_entry("port", node.endpoint.port);
+    reply.bulk_entry("role", role);
+    reply.number_entry("replication-offset", 0);
+    reply.bulk_entry("health", if node.is_heard { "online" } else { "fail" });
 }
 
 /// `CLUSTER SLOTS`: each slot range with its master, followed by its reachable replicas.
-pub(crate) fn slots(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let (status, redis_view) = redis_view(&call).await?;
-        call.client.scope.mark_cluster_aware(status.leaders);
-        let runs = redis_view.shown_runs();
-        call.reply(|reply| {
-            reply.array(runs.len());
-            for run in &runs {
-                reply.array(3 + run.replicas.len());
-                reply.integer(i64::from(run.first));
-                reply.integer(i64::from(run.last));
-                for index in std::iter::once(&run.master).chain(&run.replicas) {
-                    let node = &redis_view.nodes[*index];
-                    reply.array(3);
-                    reply.bulk(node.endpoint.host.as_bytes());
-                    reply.integer(i64::from(node.endpoint.port));
-                    reply.bulk(node.id.as_bytes());
-                }
+pub(crate) async fn slots(call: TaskCall) -> Result {
+    let (status, redis_view) = redis_view(&call).await?;
+    call.client.scope.mark_cluster_aware(status.leaders);
+    let runs = redis_view.shown_runs();
+    call.reply(|reply| {
+        reply.array(runs.len());
+        for run in &runs {
+            reply.array(3 + run.replicas.len());
+            reply.integer(i64::from(run.first));
+            reply.integer(i64::from(run.last));
+            for index in std::iter::once(&run.master).chain(&run.replicas) {
+                let node = &redis_view.nodes[*index];
+                reply.array(3);
+                reply.bulk(node.endpoint.host.as_bytes());
+                reply.integer(i64::from(node.endpoint.port));
+                reply.bulk(node.id.as_bytes());
             }
-        });
-        Ok(())
-    })
+        }
+    });
+    Ok(())
 }
 
 /// `READONLY`, `READWRITE` and `ASKING`. Cluster-aware clients send them, but they do not affect
 /// routing because any node serves any key.
-pub(crate) fn no_effect(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(crate) fn no_effect(call: &mut SessionCall<'_, '_>) -> Result {
     check_enabled(&Handle::for_command(&call.state.node))?;
     call.client.scope.mark_cluster_aware(None);
     call.reply.ok();
@@ -210,68 +193,64 @@ pub(crate) fn no_effect(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
 }
 
 /// `CLUSTER KEYSLOT key`
-pub(crate) fn key_slot(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(crate) fn key_slot(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(i64::from(Slot::of(call.arguments[2]).number()));
     Ok(())
 }
 
 /// `CLUSTER COUNTKEYSINSLOT slot`
-pub(crate) fn count_keys_in_slot(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let slot = slot_of_number(integer(&call.arguments[2])?);
-        let slot = slot.ok_or_else(|| Failure::text("ERR Invalid slot"))?;
-        let (mut next, mut count) = (Some(slot.first()), 0);
-        while let Some(from) = next {
-            let visited;
-            (visited, next) = step(&call.handle, from, |_| ()).await?;
-            count += visited.len();
-        }
-        call.reply(|reply| reply.integer(len_integer(count)));
-        Ok(())
-    })
+pub(crate) async fn count_keys_in_slot(call: TaskCall) -> Result {
+    let slot = slot_of_number(integer(&call.arguments[2])?);
+    let slot = slot.ok_or_else(|| Failure::text("ERR Invalid slot"))?;
+    let (mut next, mut count) = (Some(slot.first()), 0_usize);
+    while let Some(from) = next {
+        let visited;
+        (visited, next) = step(&call.handle, from, |_| ()).await?;
+        count += visited.len();
+    }
+    call.reply(|reply| reply.number(count));
+    Ok(())
 }
 
 /// `CLUSTER GETKEYSINSLOT slot count`
-pub(crate) fn keys_in_slot(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let slot = slot_of_number(integer(&call.arguments[2])?);
-        let count_max = usize::try_from(integer(&call.arguments[3])?).ok();
-        let valid = slot.zip(count_max);
-        let (slot, count_max) =
-            valid.ok_or_else(|| Failure::text("ERR Invalid slot or number of keys"))?;
-        let limit = call.handle.node().config.output_limit;
-        let (mut next, mut count, mut bytes) = (Some(slot.first()), 0, 0);
-        let (mut pieces, mut piece) = (vec![Vec::new()], Vec::new());
-        while let Some(from) = next.filter(|_| count < count_max) {
-            let mut keys_found;
-            (keys_found, next) = step(&call.handle, from, <[u8]>::to_vec).await?;
-            keys_found.truncate(count_max - count);
-            bytes += keys_found.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
-            if bytes > limit {
-                let message = "ERR the reply would exceed output_limit; request fewer keys";
-                return Err(Failure::text(message));
-            }
-            count += keys_found.len();
-            let mut reply = Reply::new(&mut piece, call.protocol);
-            keys_found.iter().for_each(|key| reply.bulk(key));
-            if piece.len() >= PIECE_BYTES {
-                pieces.push(std::mem::take(&mut piece));
-            }
+pub(crate) async fn keys_in_slot(call: TaskCall) -> Result {
+    let slot = slot_of_number(integer(&call.arguments[2])?);
+    let count_max = usize::try_from(integer(&call.arguments[3])?).ok();
+    let valid = slot.zip(count_max);
+    let (slot, count_max) =
+        valid.ok_or_else(|| Failure::text("ERR Invalid slot or number of keys"))?;
+    let limit = call.handle.node().config.output_limit;
+    let (mut next, mut count, mut bytes) = (Some(slot.first()), 0, 0);
+    let (mut pieces, mut piece) = (vec![Vec::new()], Vec::new());
+    while let Some(from) = next.filter(|_| count < count_max) {
+        let mut keys_found;
+        (keys_found, next) = step(&call.handle, from, <[u8]>::to_vec).await?;
+        keys_found.truncate(count_max - count);
+        bytes += keys_found.iter().map(|key| KEY_OVERHEAD_BYTES + key.len()).sum::<usize>();
+        if bytes > limit {
+            let message = "ERR the reply would exceed output_limit; request fewer keys";
+            return Err(Failure::text(message));
         }
-        // The key count comes first in the reply but is known only now.
-        Reply::new(&mut pieces[0], call.protocol).array(count);
-        call.pieces.replace(pieces);
-        call.out.replace(piece);
-        Ok(())
-    })
+        count += keys_found.len();
+        let mut reply = Reply::new(&mut piece, call.protocol);
+        keys_found.iter().for_each(|key| reply.bulk(key));
+        if piece.len() >= PIECE_BYTES {
+            pieces.push(std::mem::take(&mut piece));
+        }
+    }
+    // The key count comes first in the reply but is known only now.
+    Reply::new(&mut pieces[0], call.protocol).array(count);
+    call.pieces.replace(pieces);
+    call.out.replace(piece);
+    Ok(())
 }
 
 fn slot_of_number(number: i64) -> Option<Slot> {
     u16::try_from(number).ok().and_then(Slot::new)
 }
 
-/// Scans one step of this node's live keys in the slot of `from`. Returns the result of `extract` for
-/// each key, and the position at which to resume, or `None` at the end of the slot.
+/// Scans one step of this node's live keys in the slot of `from`. Returns the result of `extract`
+/// for each key, and the position at which to resume, or `None` at the end of the slot.
 async fn step<T: Send + 'static>(
     handle: &Handle,
     from: Token,
@@ -292,7 +271,7 @@ async fn step<T: Send + 'static>(
 
 /// `GRIDKV CONSISTENCY [one | quorum | all | linearizable | N]`: gets or sets the consistency level
 /// of this connection.
-pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(crate) fn consistency(call: &mut SessionCall<'_, '_>) -> Result {
     let arg = match call.arguments[2..] {
         [] => {
             let level = match call.client.level {
@@ -333,7 +312,7 @@ fn replica_count(call: &SessionCall<'_, '_>) -> i64 {
 
 /// `WAIT numreplicas timeout`. Returns immediately, because a write is acknowledged only once it is
 /// on as many replicas as its consistency level requires.
-pub(crate) fn wait(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(crate) fn wait(call: &mut SessionCall<'_, '_>) -> Result {
     integer(call.arguments[1])?;
     integer(call.arguments[2])?;
     let count = replica_count(call);
@@ -342,7 +321,7 @@ pub(crate) fn wait(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
 }
 
 /// `WAITAOF numlocal numreplicas timeout`: like `WAIT`, for writes on disk.
-pub(crate) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(crate) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result {
     for arg in &call.arguments[1..] {
         integer(arg)?;
     }
@@ -357,7 +336,7 @@ pub(crate) fn wait_durable(call: &mut SessionCall<'_, '_>) -> Result<(), Failure
 
 /// `GRIDKV SCOPE [auto | cluster | node]`: gets or sets which keys `SCAN`, `KEYS` and `DBSIZE`
 /// cover on this connection.
-pub(crate) fn scope(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(crate) fn scope(call: &mut SessionCall<'_, '_>) -> Result {
     match call.arguments[2..] {
         [] => {
             let scope = match call.client.scope.effective() {

@@ -8,9 +8,8 @@ use gridkv_core::commands::{Command, Flag, Keys, Run, is_word, text};
 use gridkv_core::glob;
 use gridkv_core::resp::Reply;
 
-use super::SessionCall;
-
-type Result<T = ()> = std::result::Result<T, Failure>;
+use super::reply::ReplyExt as _;
+use super::{Result, SessionCall};
 
 fn count(len: usize) -> i64 {
     i64::try_from(len).unwrap_or(i64::MAX)
@@ -30,7 +29,7 @@ fn subcommands(container: &str) -> impl Iterator<Item = &'static Command> {
 /// yielding.
 const PATTERN_BYTES_MAX: usize = 1_024;
 
-pub(crate) fn checked_pattern(pattern: &[u8]) -> std::result::Result<&[u8], Failure> {
+pub(crate) fn checked_pattern(pattern: &[u8]) -> Result<&[u8]> {
     if pattern.len() <= PATTERN_BYTES_MAX {
         return Ok(pattern);
     }
@@ -53,26 +52,18 @@ fn find_by_name(name: &[u8]) -> Option<&'static Command> {
 
 /// `COMMAND` without a subcommand.
 pub(crate) fn command(call: &mut SessionCall<'_, '_>) -> Result {
-    if call.arguments.len() > 1 {
-        return container(call);
-    }
-    call.reply.array(top_level().count());
-    for command in top_level() {
-        write_info(&mut call.reply, command);
-    }
-    Ok(())
+    if call.arguments.len() > 1 { container(call) } else { command_info(call) }
 }
 
 /// `COMMAND COUNT`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(crate) fn command_count(call: &mut SessionCall<'_, '_>) -> Result {
-    call.reply.integer(count(top_level().count()));
+    call.reply.number(top_level().count());
     Ok(())
 }
 
 /// `COMMAND INFO [name ...]`
 pub(crate) fn command_info(call: &mut SessionCall<'_, '_>) -> Result {
-    let names = &call.arguments[2..];
+    let names = call.arguments.get(2..).unwrap_or_default();
     check_count(names)?;
     if names.is_empty() {
         call.reply.array(top_level().count());
@@ -169,36 +160,31 @@ fn write_info(reply: &mut Reply<'_>, command: &Command) {
 /// Writes a key specification: the positions of a series of keys, and how the command accesses
 /// them.
 fn write_series(reply: &mut Reply<'_>, command: &Command, series: &KeySeries) {
-    let name = |reply: &mut Reply<'_>, name: &str| reply.bulk(name.as_bytes());
     reply.map(3);
-    name(reply, "flags");
+    reply.bulk(b"flags");
     let variable_flag = command.uses.by_args.is_some().then_some(&"variable_flags");
     let flags = series.key_use.flags.iter().chain(variable_flag);
     reply.set(flags.clone().count());
     flags.for_each(|flag| reply.simple(flag));
-    let is_counted = command.keys.last == Keys::COUNTED;
-    let (first_key, find, step) = (count(series.first), command.keys.step, "keystep");
-    let index = if is_counted { first_key - 1 } else { first_key };
-    let last = i64::try_from(series.last).unwrap_or(0);
-    let (kind, fields) = if is_counted {
-        ("keynum", [("keynumidx", 0), ("firstkey", 1), (step, count(find))])
+    let step = ("keystep", count(command.keys.step));
+    if command.keys.last == Keys::COUNTED {
+        write_search(reply, "begin_search", "index", &[("index", count(series.first) - 1)]);
+        write_search(reply, "find_keys", "keynum", &[("keynumidx", 0), ("firstkey", 1), step]);
     } else {
-        ("range", [("lastkey", last), (step, count(find)), ("limit", 0)])
-    };
-    for (part, kind, fields) in
-        [("begin_search", "index", &[("index", index)][..]), ("find_keys", kind, &fields)]
-    {
-        name(reply, part);
-        reply.map(2);
-        name(reply, "type");
-        name(reply, kind);
-        name(reply, "spec");
-        reply.map(fields.len());
-        for (field, number) in fields {
-            name(reply, field);
-            reply.integer(*number);
-        }
+        let last = i64::try_from(series.last).unwrap_or(0);
+        write_search(reply, "begin_search", "index", &[("index", count(series.first))]);
+        write_search(reply, "find_keys", "range", &[("lastkey", last), step, ("limit", 0)]);
     }
+}
+
+/// Writes one of the two search steps of a key specification.
+fn write_search(reply: &mut Reply<'_>, name: &str, kind: &str, fields: &[(&str, i64)]) {
+    reply.bulk(name.as_bytes());
+    reply.map(2);
+    reply.bulk_entry("type", kind);
+    reply.bulk(b"spec");
+    reply.map(fields.len());
+    fields.iter().for_each(|(field, value)| reply.number_entry(field, *value));
 }
 
 /// `COMMAND DOCS [name ...]`
@@ -221,12 +207,9 @@ fn write_docs(reply: &mut Reply<'_>, command: &Command) {
     let subcommands: Vec<_> = subcommands(command.name).collect();
     reply.bulk(command.name.as_bytes());
     reply.map(if subcommands.is_empty() { 3 } else { 4 });
-    for (name, value) in
-        [("summary", command.summary), ("since", command.since), ("group", command.group)]
-    {
-        reply.bulk(name.as_bytes());
-        reply.bulk(value.as_bytes());
-    }
+    reply.bulk_entry("summary", command.summary);
+    reply.bulk_entry("since", command.since);
+    reply.bulk_entry("group", command.group);
     if !subcommands.is_empty() {
         reply.bulk(b"subcommands");
         reply.map(subcommands.len());
@@ -263,18 +246,14 @@ pub(crate) fn command_list(call: &mut SessionCall<'_, '_>) -> Result {
             names.push(command.name);
         }
     }
-    call.reply.array(names.len());
-    for name in names {
-        call.reply.bulk(name.as_bytes());
-    }
+    call.reply.bulk_array(&names);
     Ok(())
 }
 
 /// `COMMAND GETKEYS command [argument ...]`
 pub(crate) fn command_get_keys(call: &mut SessionCall<'_, '_>) -> Result {
     let (_, keys) = keys_of(&call.arguments[2..])?;
-    call.reply.array(keys.len());
-    keys.iter().for_each(|key| call.reply.bulk(key));
+    call.reply.bulk_array(&keys);
     Ok(())
 }
 
@@ -293,9 +272,7 @@ pub(crate) fn command_get_keys_and_flags(call: &mut SessionCall<'_, '_>) -> Resu
 }
 
 /// Returns the command of a request and its key arguments.
-fn keys_of<'w>(
-    request: &[&'w [u8]],
-) -> std::result::Result<(&'static Command, Vec<&'w [u8]>), Failure> {
+fn keys_of<'a>(request: &[&'a [u8]]) -> Result<(&'static Command, Vec<&'a [u8]>)> {
     let found = find(request[0]);
     let subcommand = |container: &'static Command| {
         let name = text(request.get(1)?).to_ascii_lowercase();
@@ -305,9 +282,7 @@ fn keys_of<'w>(
         Some(container) if matches!(container.run, Run::Container) => subcommand(container),
         found => found,
     };
-    let Some(command) = command else {
-        return Err(Failure::text("ERR Invalid command specified"));
-    };
+    let command = command.ok_or_else(|| Failure::text("ERR Invalid command specified"))?;
     if !command.takes(request.len()) {
         let text = "ERR Invalid number of arguments specified for command";
         return Err(Failure::text(text));

@@ -4,33 +4,21 @@
 use gridkv_core::commands::{Command, Run, table};
 
 use super::Handler::{self, Session};
-use super::RunTask;
-use super::acl;
-use super::cluster;
-use super::docs;
-use super::info;
-use super::key_reports;
-use super::latency;
-use super::node;
-use super::pausing;
-use super::persistence;
-use super::pubsub;
-use super::scan;
-use super::scripts;
-use super::session;
-use super::sync;
-use super::transactions;
-use super::two_keys;
+use super::{
+    acl, cluster, docs, info, key_reports, latency, node, pausing, persistence, pubsub, scan,
+    scripts, session, sync, transactions, two_keys,
+};
 use crate::runtime::executor::Priority;
 
-const fn task(run: RunTask) -> Handler {
-    Handler::Task(run, Priority::Client)
-}
-
-/// Creates the handler of a command whose cost grows with the size of the store or with the product
-/// of its values' sizes.
-const fn background(run: RunTask) -> Handler {
-    Handler::Task(run, Priority::Background)
+/// Creates the handler for an `async fn`. `Background` priority is for commands whose cost grows
+/// with the size of the store or with the product of their values' sizes.
+macro_rules! task {
+    ($run:path) => {
+        task!($run, Client)
+    };
+    ($run:path, $priority:ident) => {
+        Handler::Task(|call| Box::pin($run(call)), Priority::$priority)
+    };
 }
 
 /// Multi-key commands are listed with the task that runs them in a cluster.
@@ -49,38 +37,38 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("acl|whoami", Session(acl::who_am_i)),
     ("asking", Session(cluster::no_effect)),
     ("auth", Session(session::auth)),
-    ("bgsave", task(persistence::background_save)),
-    ("bitop", task(two_keys::combine_bits_in_steps)),
+    ("bgsave", task!(persistence::background_save)),
+    ("bitop", task!(two_keys::combine_bits_in_steps)),
     ("client|caching", Session(pubsub::caching)),
     ("client|getname", Session(session::client_name)),
     ("client|getredir", Session(pubsub::redirect)),
     ("client|id", Session(session::client_id)),
     ("client|info", Session(session::client_info)),
-    ("client|kill", task(node::client_kill)),
-    ("client|list", task(node::client_list)),
+    ("client|kill", task!(node::client_kill)),
+    ("client|list", task!(node::client_list)),
     ("client|no-evict", Session(session::set_no_evict)),
     ("client|no-touch", Session(session::set_no_touch)),
-    ("client|pause", task(pausing::pause)),
+    ("client|pause", task!(pausing::pause)),
     ("client|reply", Session(session::set_reply_mode)),
     ("client|setinfo", Session(session::set_client_info)),
     ("client|setname", Session(session::set_client_name)),
-    ("client|tracking", task(pubsub::tracking)),
+    ("client|tracking", task!(pubsub::tracking)),
     ("client|trackinginfo", Session(pubsub::tracking_info)),
     ("client|unblock", Session(session::client_unblock)),
-    ("client|unpause", task(pausing::unpause)),
-    ("clusterscan", background(scan::list)),
-    ("cluster|countkeysinslot", background(cluster::count_keys_in_slot)),
-    ("cluster|getkeysinslot", background(cluster::keys_in_slot)),
-    ("cluster|info", task(cluster::info)),
+    ("client|unpause", task!(pausing::unpause)),
+    ("clusterscan", task!(scan::list, Background)),
+    ("cluster|countkeysinslot", task!(cluster::count_keys_in_slot, Background)),
+    ("cluster|getkeysinslot", task!(cluster::keys_in_slot, Background)),
+    ("cluster|info", task!(cluster::info)),
     ("cluster|keyslot", Session(cluster::key_slot)),
-    ("cluster|myid", task(cluster::my_id)),
-    ("cluster|nodes", task(cluster::nodes)),
-    ("cluster|shards", task(cluster::shards)),
-    ("cluster|slots", task(cluster::slots)),
+    ("cluster|myid", task!(cluster::my_id)),
+    ("cluster|nodes", task!(cluster::nodes)),
+    ("cluster|shards", task!(cluster::shards)),
+    ("cluster|slots", task!(cluster::slots)),
     ("command", Session(docs::command)),
-    ("commandlog|get", task(latency::commandlog_get)),
-    ("commandlog|len", task(latency::log_len)),
-    ("commandlog|reset", task(latency::log_reset)),
+    ("commandlog|get", task!(latency::commandlog_get)),
+    ("commandlog|len", task!(latency::log_len)),
+    ("commandlog|reset", task!(latency::log_reset)),
     ("command|count", Session(docs::command_count)),
     ("command|docs", Session(docs::command_docs)),
     ("command|getkeys", Session(docs::command_get_keys)),
@@ -88,39 +76,39 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("command|info", Session(docs::command_info)),
     ("command|list", Session(docs::command_list)),
     ("config|get", Session(session::config_get)),
-    ("config|resetstat", task(node::config_reset_stat)),
-    ("config|rewrite", task(node::config_rewrite)),
-    ("config|set", task(node::config_set)),
-    ("copy", task(two_keys::copy_in_steps)),
-    ("dbsize", task(scan::db_size)),
+    ("config|resetstat", task!(node::config_reset_stat)),
+    ("config|rewrite", task!(node::config_rewrite)),
+    ("config|set", task!(node::config_set)),
+    ("copy", task!(two_keys::copy_in_steps)),
+    ("dbsize", task!(scan::db_size)),
     ("debug|panic", Session(node::debug_panic)),
-    ("debug|sleep", task(node::debug_sleep)),
+    ("debug|sleep", task!(node::debug_sleep)),
     ("discard", Session(transactions::discard)),
     ("echo", Session(session::echo)),
-    ("eval", task(scripts::eval_in_steps)),
-    ("eval_ro", task(scripts::eval_in_steps)),
-    ("flushall", task(scan::flush)),
-    ("flushdb", task(scan::flush)),
+    ("eval", task!(scripts::eval_in_steps)),
+    ("eval_ro", task!(scripts::eval_in_steps)),
+    ("flushall", task!(scan::flush)),
+    ("flushdb", task!(scan::flush)),
     ("function|flush", Session(session::reply_ok)),
     ("function|list", Session(session::empty_list)),
-    ("gridkv|bigkeys", task(key_reports::big)),
+    ("gridkv|bigkeys", task!(key_reports::big)),
     ("gridkv|consistency", Session(cluster::consistency)),
-    ("gridkv|hotkeys", task(key_reports::hot)),
+    ("gridkv|hotkeys", task!(key_reports::hot)),
     ("gridkv|scope", Session(cluster::scope)),
-    ("gridkv|snapshot", task(persistence::snapshot)),
+    ("gridkv|snapshot", task!(persistence::snapshot)),
     ("hello", Session(session::hello)),
-    ("info", task(info::info)),
-    ("keys", background(scan::list)),
-    ("lastsave", task(persistence::last_save)),
-    ("latency|doctor", task(latency::doctor)),
-    ("latency|histogram", task(latency::histogram)),
-    ("latency|history", task(latency::history)),
-    ("latency|latest", task(latency::latest)),
-    ("latency|reset", task(latency::reset)),
-    ("lcs", background(two_keys::longest_common_subsequence)),
+    ("info", task!(info::info)),
+    ("keys", task!(scan::list, Background)),
+    ("lastsave", task!(persistence::last_save)),
+    ("latency|doctor", task!(latency::doctor)),
+    ("latency|histogram", task!(latency::histogram)),
+    ("latency|history", task!(latency::history)),
+    ("latency|latest", task!(latency::latest)),
+    ("latency|reset", task!(latency::reset)),
+    ("lcs", task!(two_keys::longest_common_subsequence, Background)),
     ("module|list", Session(session::empty_list)),
-    ("msetex", task(two_keys::set_all_in_steps)),
-    ("msetnx", task(two_keys::set_all_if_absent_in_steps)),
+    ("msetex", task!(two_keys::set_all_in_steps)),
+    ("msetnx", task!(two_keys::set_all_if_absent_in_steps)),
     ("multi", Session(transactions::multi)),
     ("ping", Session(session::ping)),
     ("pubsub|channels", Session(pubsub::channels)),
@@ -129,39 +117,36 @@ const BY_NAME: &[(&str, Handler)] = &[
     ("pubsub|shardchannels", Session(pubsub::channels)),
     ("pubsub|shardnumsub", Session(pubsub::subscriber_counts)),
     ("quit", Session(session::quit)),
-    ("randomkey", task(scan::random_key)),
+    ("randomkey", task!(scan::random_key)),
     ("readonly", Session(cluster::no_effect)),
     ("readwrite", Session(cluster::no_effect)),
-    ("rename", task(two_keys::rename_in_steps)),
-    ("renamenx", task(two_keys::rename_if_absent_in_steps)),
+    ("rename", task!(two_keys::rename_in_steps)),
+    ("renamenx", task!(two_keys::rename_if_absent_in_steps)),
     ("replconf", Session(sync::replica_option)),
     ("reset", Session(session::reset)),
-    ("save", task(persistence::save)),
-    ("scan", task(scan::list)),
+    ("save", task!(persistence::save)),
+    ("scan", task!(scan::list)),
     ("script|exists", Session(scripts::exist)),
     ("script|flush", Session(scripts::flush)),
     ("script|load", Session(scripts::load)),
     ("select", Session(session::select)),
-    ("shutdown", task(node::shutdown)),
-    ("slowlog|get", task(latency::slowlog_get)),
-    ("slowlog|len", task(latency::log_len)),
-    ("slowlog|reset", task(latency::log_reset)),
-    ("sync", background(sync::sync)),
+    ("shutdown", task!(node::shutdown)),
+    ("slowlog|get", task!(latency::slowlog_get)),
+    ("slowlog|len", task!(latency::log_len)),
+    ("slowlog|reset", task!(latency::log_reset)),
+    ("sync", task!(sync::sync, Background)),
     ("time", Session(session::time)),
     ("unwatch", Session(transactions::unwatch)),
     ("wait", Session(cluster::wait)),
     ("waitaof", Session(cluster::wait_durable)),
-    ("watch", task(transactions::watch)),
+    ("watch", task!(transactions::watch)),
 ];
 
 /// Returns the handlers, indexed like the command table.
 pub(crate) fn by_table_index() -> Vec<Option<Handler>> {
-    let find = |name| {
-        BY_NAME.iter().find(|(entry_name, _)| *entry_name == name).map(|(_, handler)| *handler)
-    };
     let handler_for = |command: &Command| match command.run {
         Run::Container => Some(Session(docs::container)),
-        _ => find(command.name),
+        _ => BY_NAME.iter().find(|(name, _)| *name == command.name).map(|(_, handler)| *handler),
     };
     table::all().iter().map(handler_for).collect()
 }

@@ -8,9 +8,9 @@ use gridkv_core::commands::{REDIS_VERSION, text};
 use gridkv_core::pubsub::TopicKind;
 use gridkv_storage::LogStats;
 
-use super::TaskCall;
 use super::latency::{request_stats, write_command_stats, write_latency_stats};
-use super::node::{Task, redis_settings};
+use super::node::redis_settings;
+use super::{Result, TaskCall};
 use crate::runtime::clock::wall_time;
 use crate::server::driver::ServerCore;
 use crate::server::metrics::{cpu_seconds, peak_resident_bytes, total_memory_bytes};
@@ -18,45 +18,43 @@ use crate::telemetry::metrics::{Totals, resident_bytes, space_amplification};
 use crate::telemetry::requests::RequestStats;
 
 /// `INFO [section ...]`
-pub(super) fn info(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let totals = Totals::collect(&call.handle).await?;
-        let settings = |runtime: &mut ServerCore| redis_settings(&runtime.state.settings, None);
-        let settings = call.handle.on_core(call.core, settings).await?;
-        let requested: Vec<String> =
-            call.arguments[1..].iter().map(|it| text(it).to_ascii_lowercase()).collect();
-        let is_requested = |name: &str| {
-            let is_default = !ON_REQUEST.contains(&name);
-            (requested.is_empty() && is_default)
-                || requested.iter().any(|it| match it.as_str() {
-                    "all" | "everything" => true,
-                    "default" => is_default,
-                    it => it == name,
-                })
-        };
-        let request_stats = match ON_REQUEST.iter().any(|name| is_requested(name)) {
-            true => request_stats(&call.handle).await?,
-            false => RequestStats::default(),
-        };
-        let is_loading = call.handle.is_replicated()
-            && !call.handle.cluster_state().await.is_ok_and(|state| state.own.is_some());
-        let metrics = InfoData { totals, settings, request_stats, is_loading };
-        let mut report = String::new();
-        for (name, write) in SECTIONS {
-            if is_requested(name) {
-                if !report.is_empty() {
-                    report.push_str("\r\n");
-                }
-                let mut title = name.to_string();
-                let capitals = if name == "cpu" { 3 } else { 1 };
-                title[..capitals].make_ascii_uppercase();
-                let _ = write!(report, "# {title}\r\n");
-                write(&mut report, &call, &metrics);
+pub(super) async fn info(call: TaskCall) -> Result {
+    let totals = Totals::collect(&call.handle).await?;
+    let settings = |host: &mut ServerCore| redis_settings(&host.state.settings, None);
+    let settings = call.handle.on_core(call.core, settings).await?;
+    let requested: Vec<String> =
+        call.arguments[1..].iter().map(|it| text(it).to_ascii_lowercase()).collect();
+    let is_requested = |name: &str| {
+        let is_default = !ON_REQUEST.contains(&name);
+        (requested.is_empty() && is_default)
+            || requested.iter().any(|section| match section.as_str() {
+                "all" | "everything" => true,
+                "default" => is_default,
+                section => section == name,
+            })
+    };
+    let request_stats = match ON_REQUEST.iter().any(|name| is_requested(name)) {
+        true => request_stats(&call.handle).await?,
+        false => RequestStats::default(),
+    };
+    let is_loading = call.handle.is_replicated()
+        && !call.handle.cluster_state().await.is_ok_and(|state| state.own.is_some());
+    let metrics = InfoData { totals, settings, request_stats, is_loading };
+    let mut report = String::new();
+    for (name, write) in SECTIONS {
+        if is_requested(name) {
+            if !report.is_empty() {
+                report.push_str("\r\n");
             }
+            let mut title = name.to_string();
+            let capitals = if name == "cpu" { 3 } else { 1 };
+            title[..capitals].make_ascii_uppercase();
+            let _ = write!(report, "# {title}\r\n");
+            write(&mut report, &call, &metrics);
         }
-        call.reply(|reply| reply.verbatim(*b"txt", report.as_bytes()));
-        Ok(())
-    })
+    }
+    call.reply(|reply| reply.verbatim(*b"txt", report.as_bytes()));
+    Ok(())
 }
 
 /// The inputs of `INFO`: totals over all cores and the current settings.

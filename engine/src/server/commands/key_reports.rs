@@ -8,20 +8,17 @@ use gridkv_core::commands::{integer, is_word};
 use gridkv_core::error::Error;
 use gridkv_core::shard::Key;
 
-use super::TaskCall;
-use super::latency::number;
-use super::node::Task;
+use super::reply::ReplyExt as _;
+use super::{Result, TaskCall};
 use crate::api::handle::Handle;
 use crate::server::driver::ServerCore;
 use crate::telemetry::requests::hot_keys::HotKey;
 
-/// Default number of keys in a report.
 const COUNT: usize = 10;
 
 /// Returns the keys that this node's clients request most often.
 pub(crate) async fn hot_keys(handle: &Handle, count: usize) -> Result<Vec<HotKey>, Error> {
-    let hot =
-        |runtime: &mut ServerCore| runtime.state.recorder.requests.hot_keys.hot(runtime.state.now);
+    let hot = |host: &mut ServerCore| host.state.recorder.requests.hot_keys.hot(host.state.now);
     let mut by_key: BTreeMap<Vec<u8>, f64> = BTreeMap::new();
     for HotKey { key, per_second } in handle.on_all_cores(hot).await?.into_iter().flatten() {
         *by_key.entry(key).or_default() += per_second;
@@ -39,8 +36,7 @@ pub(crate) async fn big_keys(
     handle: &Handle,
     count: usize,
 ) -> Result<Vec<(Vec<u8>, usize)>, Error> {
-    let large =
-        |runtime: &mut ServerCore| runtime.state.recorder.requests.hot_keys.large().to_vec();
+    let large = |host: &mut ServerCore| host.state.recorder.requests.hot_keys.large().to_vec();
     let per_core = handle.on_all_cores(large).await?;
     let mut by_key: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
     for (key, bytes) in per_core.into_iter().flatten() {
@@ -48,15 +44,13 @@ pub(crate) async fn big_keys(
         *largest = bytes.max(*largest);
     }
     let candidates: Vec<Vec<u8>> = by_key.keys().cloned().collect();
-    let measure = move |runtime: &mut ServerCore| {
+    let measure = move |host: &mut ServerCore| {
+        let shards = &mut host.state.core.shards;
         let mut sizes = Vec::new();
         for bytes in &candidates {
-            let key = Key::new(runtime.state.core.shards.token_key(), bytes);
-            if runtime.state.core.shards.owns(key.token) {
-                sizes.push((
-                    bytes.clone(),
-                    runtime.state.core.shards.of(key.token).record_bytes(key),
-                ));
+            let key = Key::new(shards.token_key(), bytes);
+            if shards.owns(key.token) {
+                sizes.push((bytes.clone(), shards.of(key.token).record_bytes(key)));
             }
         }
         sizes
@@ -74,9 +68,8 @@ pub(crate) async fn big_keys(
         }
     }
     if !deleted.is_empty() {
-        let remove_deleted = move |runtime: &mut ServerCore| {
-            runtime
-                .state
+        let remove_deleted = move |host: &mut ServerCore| {
+            host.state
                 .recorder
                 .requests
                 .hot_keys
@@ -90,7 +83,7 @@ pub(crate) async fn big_keys(
     Ok(all)
 }
 
-fn count_of(call: &TaskCall) -> Result<usize, Failure> {
+fn count_of(call: &TaskCall) -> Result<usize> {
     match &call.arguments[2..] {
         [] => Ok(COUNT),
         [arg, count] if is_word(arg, "COUNT") => {
@@ -101,33 +94,29 @@ fn count_of(call: &TaskCall) -> Result<usize, Failure> {
 }
 
 /// `GRIDKV HOTKEYS [COUNT count]`: keys with their requests per second, estimated from samples.
-pub(crate) fn hot(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let keys = hot_keys(&call.handle, count_of(&call)?).await?;
-        call.reply(|reply| {
-            reply.array(keys.len());
-            for HotKey { key, per_second } in &keys {
-                reply.array(2);
-                reply.bulk(key);
-                reply.bulk(format!("{per_second:.0}").as_bytes());
-            }
-        });
-        Ok(())
-    })
+pub(crate) async fn hot(call: TaskCall) -> Result {
+    let keys = hot_keys(&call.handle, count_of(&call)?).await?;
+    call.reply(|reply| {
+        reply.array(keys.len());
+        for HotKey { key, per_second } in &keys {
+            reply.array(2);
+            reply.bulk(key);
+            reply.bulk(format!("{per_second:.0}").as_bytes());
+        }
+    });
+    Ok(())
 }
 
 /// `GRIDKV BIGKEYS [COUNT count]`: keys with the sizes of their records in bytes.
-pub(crate) fn big(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let keys = big_keys(&call.handle, count_of(&call)?).await?;
-        call.reply(|reply| {
-            reply.array(keys.len());
-            for (key, bytes) in &keys {
-                reply.array(2);
-                reply.bulk(key);
-                reply.integer(number(*bytes));
-            }
-        });
-        Ok(())
-    })
+pub(crate) async fn big(call: TaskCall) -> Result {
+    let keys = big_keys(&call.handle, count_of(&call)?).await?;
+    call.reply(|reply| {
+        reply.array(keys.len());
+        for (key, bytes) in &keys {
+            reply.array(2);
+            reply.bulk(key);
+            reply.number(*bytes);
+        }
+    });
+    Ok(())
 }

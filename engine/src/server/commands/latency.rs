@@ -3,176 +3,160 @@
 use std::fmt::Write as _;
 
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::strings::len_integer;
 use gridkv_core::commands::{integer, text};
 use gridkv_core::error::Error;
 use gridkv_core::resp::Reply;
 
-use super::TaskCall;
-use super::node::Task;
+use super::reply::ReplyExt as _;
+use super::{Result, TaskCall};
 use crate::api::handle::Handle;
 use crate::server::driver::ServerCore;
-use crate::telemetry::requests::slowlog::{LogKind, SlowEntry};
+use crate::telemetry::requests::slowlog::LogKind;
 use crate::telemetry::requests::{CommandLatency, RequestStats};
 use crate::telemetry::stalls::Spikes;
 
 /// Returns the command latencies, summed over all cores.
 pub(crate) async fn request_stats(handle: &Handle) -> Result<RequestStats, Error> {
-    let cores = handle
-        .on_all_cores(|runtime: &mut ServerCore| runtime.state.recorder.requests.stats.clone())
-        .await?;
+    let read = |host: &mut ServerCore| host.state.recorder.requests.stats.clone();
+    let cores = handle.on_all_cores(read).await?;
     let mut all = RequestStats::default();
     cores.iter().for_each(|core| all.add(core));
     Ok(all)
 }
 
 async fn spikes(handle: &Handle) -> Result<Spikes, Error> {
-    let copy = |core: &mut ServerCore| core.state.recorder.stalls.spikes.borrow().clone();
-    let cores = handle.on_all_cores(copy).await?;
+    let read = |host: &mut ServerCore| host.state.recorder.stalls.spikes.borrow().clone();
+    let cores = handle.on_all_cores(read).await?;
     let mut all = Spikes::default();
     cores.iter().for_each(|core| all.merge(core));
     Ok(all)
 }
 
-pub(crate) fn number(value: impl TryInto<i64>) -> i64 {
-    value.try_into().unwrap_or(i64::MAX)
-}
-
 /// `LATENCY HISTOGRAM [command ...]`
-pub(crate) fn histogram(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let request_stats = request_stats(&call.handle).await?;
-        let requested: Vec<String> =
-            call.arguments[2..].iter().map(|it| text(it).to_ascii_lowercase()).collect();
-        // The name of a container selects all its subcommands.
-        let is_requested = |name: &str| {
-            let container = name.split('|').next();
-            requested.is_empty()
-                || requested.iter().any(|it| it == name || Some(it.as_str()) == container)
-        };
-        let commands: Vec<_> =
-            request_stats.commands().filter(|(it, _)| is_requested(it.name)).collect();
-        call.reply(|reply| {
-            reply.map(commands.len());
-            for (command, times) in &commands {
-                reply.bulk(command.name.as_bytes());
-                reply.map(2);
-                reply.bulk(b"calls");
-                reply.integer(number(times.histogram.len()));
-                reply.bulk(b"histogram_usec");
-                write_buckets(reply, times);
-            }
-        });
-        Ok(())
-    })
+pub(crate) async fn histogram(call: TaskCall) -> Result {
+    let request_stats = request_stats(&call.handle).await?;
+    let requested: Vec<String> =
+        call.arguments[2..].iter().map(|it| text(it).to_ascii_lowercase()).collect();
+    // The name of a container selects all its subcommands.
+    let is_requested = |name: &str| {
+        let container = name.split('|').next();
+        requested.is_empty()
+            || requested.iter().any(|it| it == name || Some(it.as_str()) == container)
+    };
+    let commands: Vec<_> =
+        request_stats.commands().filter(|(command, _)| is_requested(command.name)).collect();
+    call.reply(|reply| {
+        reply.map(commands.len());
+        for (command, times) in &commands {
+            reply.bulk(command.name.as_bytes());
+            reply.map(2);
+            reply.number_entry("calls", times.histogram.len());
+            reply.bulk(b"histogram_usec");
+            write_buckets(reply, times);
+        }
+    });
+    Ok(())
 }
 
 /// Writes the cumulative counts of requests that took up to 1, 2, 4, ... microseconds, from the
 /// first non-empty bucket to the one that includes all requests.
 fn write_buckets(reply: &mut Reply<'_>, times: &CommandLatency) {
+    const EXPONENT_MAX: u32 = 40;
     let mut buckets: Vec<(u64, u64)> = Vec::new();
-    for (at, exponent) in (0..).enumerate() {
+    for exponent in 0..=EXPONENT_MAX {
         let micros = 1_u64 << exponent;
         let count = times.histogram.count_between(0, micros * 1_000);
         if count > 0 {
             buckets.push((micros, count));
         }
-        if count == times.histogram.len() || at == 40 {
+        if count == times.histogram.len() {
             break;
         }
     }
     reply.map(buckets.len());
     for (micros, count) in buckets {
-        reply.integer(number(micros));
-        reply.integer(number(count));
+        reply.number(micros);
+        reply.number(count);
     }
 }
 
 /// `LATENCY LATEST`
-pub(crate) fn latest(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let Spikes(events) = spikes(&call.handle).await?;
-        call.reply(|reply| {
-            reply.array(events.len());
-            for (cause, spikes) in events {
-                let last = spikes.back().expect("a listed cause has a spike");
-                let longest = spikes.iter().map(|it| it.elapsed).max().unwrap_or_default();
-                reply.array(4);
-                reply.bulk(cause.as_bytes());
-                reply.integer(number(last.second));
-                reply.integer(number(last.elapsed.as_millis()));
-                reply.integer(number(longest.as_millis()));
-            }
-        });
-        Ok(())
-    })
+pub(crate) async fn latest(call: TaskCall) -> Result {
+    let Spikes(events) = spikes(&call.handle).await?;
+    call.reply(|reply| {
+        reply.array(events.len());
+        for (cause, spikes) in events {
+            let last = spikes.back().expect("a listed cause has a spike");
+            let longest = spikes.iter().map(|it| it.elapsed).max().unwrap_or_default();
+            reply.array(4);
+            reply.bulk(cause.as_bytes());
+            reply.number(last.second);
+            reply.number(last.elapsed.as_millis());
+            reply.number(longest.as_millis());
+        }
+    });
+    Ok(())
 }
 
 /// `LATENCY HISTORY event`
-pub(crate) fn history(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let spikes = spikes(&call.handle).await?;
-        let event = text(&call.arguments[2]);
-        let found = spikes.0.get(event.as_str());
-        call.reply(|reply| {
-            reply.array(found.map_or(0, std::collections::VecDeque::len));
-            for spike in found.into_iter().flatten() {
-                reply.array(2);
-                reply.integer(number(spike.second));
-                reply.integer(number(spike.elapsed.as_millis()));
-            }
-        });
-        Ok(())
-    })
+pub(crate) async fn history(call: TaskCall) -> Result {
+    let spikes = spikes(&call.handle).await?;
+    let event = text(&call.arguments[2]);
+    let found = spikes.0.get(event.as_str());
+    call.reply(|reply| {
+        reply.array(found.map_or(0, std::collections::VecDeque::len));
+        for spike in found.into_iter().flatten() {
+            reply.array(2);
+            reply.number(spike.second);
+            reply.number(spike.elapsed.as_millis());
+        }
+    });
+    Ok(())
 }
 
 /// `LATENCY RESET [event ...]`
-pub(crate) fn reset(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let events: Vec<String> = call.arguments[2..].iter().map(|it| text(it)).collect();
-        let clear_spikes = move |runtime: &mut ServerCore| {
-            let is_selected =
-                |cause: &str| events.is_empty() || events.iter().any(|it| it == cause);
-            let Spikes(spikes) = &mut *runtime.state.recorder.stalls.spikes.borrow_mut();
-            let removed = spikes.extract_if(.., |cause, _| is_selected(cause));
-            removed.map(|(cause, _)| cause).collect::<Vec<_>>()
-        };
-        let mut cleared: Vec<_> =
-            call.handle.on_all_cores(clear_spikes).await?.into_iter().flatten().collect();
-        cleared.sort_unstable();
-        cleared.dedup();
-        call.reply(|reply| reply.integer(len_integer(cleared.len())));
-        Ok(())
-    })
+pub(crate) async fn reset(call: TaskCall) -> Result {
+    let events: Vec<String> = call.arguments[2..].iter().map(|it| text(it)).collect();
+    let clear_spikes = move |host: &mut ServerCore| {
+        let is_selected = |cause: &str| events.is_empty() || events.iter().any(|it| it == cause);
+        let Spikes(spikes) = &mut *host.state.recorder.stalls.spikes.borrow_mut();
+        let removed = spikes.extract_if(.., |cause, _| is_selected(cause));
+        removed.map(|(cause, _)| cause).collect::<Vec<_>>()
+    };
+    let mut cleared: Vec<_> =
+        call.handle.on_all_cores(clear_spikes).await?.into_iter().flatten().collect();
+    cleared.sort_unstable();
+    cleared.dedup();
+    call.reply(|reply| reply.number(cleared.len()));
+    Ok(())
 }
 
 /// `LATENCY DOCTOR`
-pub(crate) fn doctor(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let spikes = spikes(&call.handle).await?;
-        let threshold = |runtime: &mut ServerCore| runtime.state.settings.latency_threshold;
-        let threshold = call.handle.on_core(call.core, threshold).await?;
-        let mut report = String::new();
-        let Some(threshold) = threshold else {
-            let off = "Latency monitoring is off. Enable it with CONFIG SET latency-monitor-threshold MILLISECONDS.\n";
-            call.reply(|reply| reply.verbatim(*b"txt", off.as_bytes()));
-            return Ok(());
-        };
-        for (cause, spikes) in spikes.0 {
-            let longest = spikes.iter().map(|it| it.elapsed).max().unwrap_or_default();
-            let _ = writeln!(
-                report,
-                "{cause}: {} latency spikes above {threshold:?}, the longest {longest:.0?}. {}",
-                spikes.len(),
-                advice(cause)
-            );
-        }
-        if report.is_empty() {
-            let _ = writeln!(report, "No latency spike above {threshold:?} was observed.");
-        }
-        call.reply(|reply| reply.verbatim(*b"txt", report.as_bytes()));
-        Ok(())
-    })
+pub(crate) async fn doctor(call: TaskCall) -> Result {
+    let spikes = spikes(&call.handle).await?;
+    let threshold = |host: &mut ServerCore| host.state.settings.latency_threshold;
+    let threshold = call.handle.on_core(call.core, threshold).await?;
+    let mut report = String::new();
+    let Some(threshold) = threshold else {
+        let off = "Latency monitoring is off. Enable it with CONFIG SET latency-monitor-threshold \
+                   MILLISECONDS.\n";
+        call.reply(|reply| reply.verbatim(*b"txt", off.as_bytes()));
+        return Ok(());
+    };
+    for (cause, spikes) in spikes.0 {
+        let longest = spikes.iter().map(|it| it.elapsed).max().unwrap_or_default();
+        let _ = writeln!(
+            report,
+            "{cause}: {} latency spikes above {threshold:?}, the longest {longest:.0?}. {}",
+            spikes.len(),
+            advice(cause)
+        );
+    }
+    if report.is_empty() {
+        let _ = writeln!(report, "No latency spike above {threshold:?} was observed.");
+    }
+    call.reply(|reply| reply.verbatim(*b"txt", report.as_bytes()));
+    Ok(())
 }
 
 /// Returns advice for a cause of latency spikes.
@@ -187,43 +171,33 @@ fn advice(cause: &str) -> &'static str {
     }
 }
 
-fn unknown_kind() -> Failure {
-    Failure::text("ERR type should be one of the following: slow, large-request, large-reply")
-}
-
-fn kind_of(arg: &[u8]) -> Result<LogKind, Failure> {
-    LogKind::ALL
-        .into_iter()
-        .find(|kind| arg.eq_ignore_ascii_case(kind.name().as_bytes()))
-        .ok_or_else(unknown_kind)
+fn kind_of(arg: &[u8]) -> Result<LogKind> {
+    let kind = LogKind::ALL.into_iter().find(|it| arg.eq_ignore_ascii_case(it.name().as_bytes()));
+    let message = "ERR type should be one of the following: slow, large-request, large-reply";
+    kind.ok_or_else(|| Failure::text(message))
 }
 
 /// `SLOWLOG GET [count]`
-pub(crate) fn slowlog_get(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let count = match &call.arguments[2..] {
-            [] => 10,
-            [count] => entry_count(count)?,
-            _ => {
-                return Err(Failure::text(
-                    "ERR unknown subcommand or wrong number of arguments for 'GET'. Try SLOWLOG \
-                     HELP.",
-                ));
-            }
-        };
-        write_entries(&call, LogKind::Slow, count).await
-    })
+pub(crate) async fn slowlog_get(call: TaskCall) -> Result {
+    let count = match &call.arguments[2..] {
+        [] => 10,
+        [count] => entry_count(count)?,
+        _ => {
+            return Err(Failure::text(
+                "ERR unknown subcommand or wrong number of arguments for 'GET'. Try SLOWLOG HELP.",
+            ));
+        }
+    };
+    write_entries(&call, LogKind::Slow, count).await
 }
 
 /// `COMMANDLOG GET count type`
-pub(crate) fn commandlog_get(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let (count, kind) = (entry_count(&call.arguments[2])?, kind_of(&call.arguments[3])?);
-        write_entries(&call, kind, count).await
-    })
+pub(crate) async fn commandlog_get(call: TaskCall) -> Result {
+    let (count, kind) = (entry_count(&call.arguments[2])?, kind_of(&call.arguments[3])?);
+    write_entries(&call, kind, count).await
 }
 
-fn entry_count(arg: &[u8]) -> Result<usize, Failure> {
+fn entry_count(arg: &[u8]) -> Result<usize> {
     let invalid_count = || Failure::text("ERR count should be greater than or equal to -1");
     match integer(arg).map_err(|_| invalid_count())? {
         -1 => Ok(usize::MAX),
@@ -231,23 +205,21 @@ fn entry_count(arg: &[u8]) -> Result<usize, Failure> {
     }
 }
 
-async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result<(), Failure> {
-    let entries = move |runtime: &mut ServerCore| {
-        runtime.state.recorder.requests.slowlog.entries(kind).cloned().collect::<Vec<_>>()
+async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result {
+    let read = move |host: &mut ServerCore| {
+        host.state.recorder.requests.slowlog.entries(kind).cloned().collect::<Vec<_>>()
     };
-    let mut all: Vec<SlowEntry> =
-        call.handle.on_all_cores(entries).await?.into_iter().flatten().collect();
+    let mut all = call.handle.on_all_cores(read).await?.concat();
     all.sort_by_key(|entry| std::cmp::Reverse((entry.at, entry.id)));
     all.truncate(count);
     call.reply(|reply| {
         reply.array(all.len());
         for entry in &all {
             reply.array(6);
-            reply.integer(number(entry.id));
-            reply.integer(number(entry.at.as_millis() / 1_000));
-            reply.integer(number(entry.amount));
-            reply.array(entry.arguments.len());
-            entry.arguments.iter().for_each(|argument| reply.bulk(argument));
+            reply.number(entry.id);
+            reply.number(entry.at.as_millis() / 1_000);
+            reply.number(entry.amount);
+            reply.bulk_array(&entry.arguments);
             reply.bulk(entry.client_address.as_bytes());
             reply.bulk(&entry.client_name);
         }
@@ -256,32 +228,22 @@ async fn write_entries(call: &TaskCall, kind: LogKind, count: usize) -> Result<(
 }
 
 /// `SLOWLOG LEN`, `COMMANDLOG LEN type`
-pub(crate) fn log_len(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| kind_of(arg))?;
-        let lens = call
-            .handle
-            .on_all_cores(move |runtime: &mut ServerCore| {
-                runtime.state.recorder.requests.slowlog.len(kind)
-            })
-            .await?;
-        call.reply(|reply| reply.integer(len_integer(lens.into_iter().sum())));
-        Ok(())
-    })
+pub(crate) async fn log_len(call: TaskCall) -> Result {
+    let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| kind_of(arg))?;
+    let len = move |host: &mut ServerCore| host.state.recorder.requests.slowlog.len(kind);
+    let total: usize = call.handle.on_all_cores(len).await?.into_iter().sum();
+    call.reply(|reply| reply.number(total));
+    Ok(())
 }
 
 /// `SLOWLOG RESET`, `COMMANDLOG RESET type`
-pub(crate) fn log_reset(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| kind_of(arg))?;
-        call.handle
-            .on_all_cores(move |runtime: &mut ServerCore| {
-                runtime.state.recorder.requests.slowlog.clear(kind)
-            })
-            .await?;
-        call.reply_ok();
-        Ok(())
-    })
+pub(crate) async fn log_reset(call: TaskCall) -> Result {
+    let kind = call.arguments.get(2).map_or(Ok(LogKind::Slow), |arg| kind_of(arg))?;
+    call.handle
+        .on_all_cores(move |host: &mut ServerCore| host.state.recorder.requests.slowlog.clear(kind))
+        .await?;
+    call.reply_ok();
+    Ok(())
 }
 
 /// Writes the lines of `INFO commandstats`. Durations run until the reply has been sent.
@@ -294,8 +256,8 @@ pub(crate) fn write_command_stats(report: &mut String, request_stats: &RequestSt
         // Writing to a `String` cannot fail.
         let _ = write!(
             report,
-            "cmdstat_{name}:calls={calls},usec={micros},usec_per_call={average:.2},rejected_calls=0,\
-             failed_calls={}\r\n",
+            "cmdstat_{name}:calls={calls},usec={micros},usec_per_call={average:.2},\
+             rejected_calls=0,failed_calls={}\r\n",
             times.failed_count
         );
     }

@@ -13,6 +13,7 @@ pub(crate) mod pausing;
 mod persistence;
 mod pubsub;
 mod reads;
+mod reply;
 mod scan;
 pub(crate) mod scope;
 mod scripts;
@@ -38,10 +39,12 @@ use crate::runtime::executor::Priority;
 use crate::runtime::tasks::Pieces;
 use crate::server::state::ServerState;
 
+type Result<T = (), E = Failure> = std::result::Result<T, E>;
+
 /// The handler of a command that runs synchronously on the connection.
-pub(crate) type RunSession = fn(&mut SessionCall<'_, '_>) -> Result<(), Failure>;
+pub(crate) type RunSession = fn(&mut SessionCall<'_, '_>) -> Result;
 /// The handler of a multi-step command that runs as a task.
-pub(crate) type RunTask = fn(TaskCall) -> Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
+pub(crate) type RunTask = fn(TaskCall) -> Pin<Box<dyn Future<Output = Result>>>;
 
 /// The handler of a command that the core state machine does not run itself.
 #[derive(Clone, Copy)]
@@ -99,7 +102,7 @@ impl TaskCall {
 }
 
 /// Parses a consistency level: a name or a number of replicas.
-pub(crate) fn parse_level(arg: &[u8]) -> Result<Level, Failure> {
+pub(crate) fn parse_level(arg: &[u8]) -> Result<Level> {
     let count = || text(arg).parse::<u8>().ok().filter(|count| (1..=16).contains(count));
     Ok(match arg {
         _ if is_word(arg, "one") => Level::One,

@@ -1,23 +1,20 @@
 //! Commands on the node as a whole: `CONFIG`, `CLIENT LIST`, `CLIENT KILL`, `SHUTDOWN` and `DEBUG`.
 
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::strings::len_integer;
 use gridkv_core::commands::{integer, is_word, text};
 use gridkv_storage::Durability;
 
+use super::reply::ReplyExt as _;
 use super::session::describe;
-use super::{SessionCall, TaskCall};
+use super::{Result, SessionCall, TaskCall};
 use crate::api::settings::{ChangeError, NewValues};
 use crate::config::{ClientAddress, Config};
 use crate::server::driver::ServerCore;
-use crate::server::session::Client;
-
-pub(crate) type Task = Pin<Box<dyn Future<Output = Result<(), Failure>>>>;
+use crate::server::session::{Client, Session};
 
 /// Returns the options that have a Redis name, with their values in Redis's format.
 pub(super) fn redis_settings(
@@ -84,10 +81,7 @@ const LEVELS: [(&str, &str); 5] = [
 
 /// Returns the Redis name of a filter's level. Any other filter is returned unchanged.
 fn level_of(filter: &str) -> &str {
-    LEVELS
-        .iter()
-        .find(|(_, gridkv_level)| *gridkv_level == filter)
-        .map_or(filter, |(redis_level, _)| redis_level)
+    LEVELS.iter().find(|(_, gridkv)| *gridkv == filter).map_or(filter, |(redis, _)| redis)
 }
 
 /// Converts a Redis setting to the name and value text of a GridKV option.
@@ -119,9 +113,7 @@ fn to_gridkv_setting(name: &str, value: &str) -> Option<(&'static str, String)> 
         }
         "commandlog-reply-larger-than" => ("large_reply", bytes_or_off(value)),
         "commandlog-request-larger-than" => ("large_request", bytes_or_off(value)),
-        "loglevel" => {
-            ("log", LEVELS.iter().find(|(redis_level, _)| *redis_level == value)?.1.to_owned())
-        }
+        "loglevel" => ("log", LEVELS.iter().find(|(redis, _)| *redis == value)?.1.to_owned()),
         "latency-monitor-threshold" if value == "0" => ("latency_threshold", "off".to_owned()),
         "latency-monitor-threshold" => ("latency_threshold", format!("{value}ms")),
         "trace-sample" => ("trace_sample", value.to_owned()),
@@ -150,111 +142,93 @@ fn redis_bytes(value: &str) -> String {
 }
 
 /// `CONFIG SET parameter value [parameter value ...]`. Applies all settings or none.
-pub(super) fn config_set(call: TaskCall) -> Task {
-    Box::pin(async move {
-        if !call.arguments.len().is_multiple_of(2) {
-            return Err(Failure::Syntax);
-        }
-        let (mut names, mut changes) = (Vec::new(), NewValues::new());
-        for pair in call.arguments[2..].chunks_exact(2) {
-            let (name, value) = (text(&pair[0]).to_ascii_lowercase(), text(&pair[1]));
-            let Some(change) = to_gridkv_setting(&name, &value) else {
-                let known = redis_settings(&call.handle.node().config, None);
-                let text = if known.iter().any(|(known, _)| *known == name) {
-                    format!(
-                        "ERR CONFIG SET failed (possibly related to argument '{name}') - can't set immutable config"
-                    )
-                } else {
-                    format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'")
-                };
-                return Err(Failure::text(text));
-            };
-            names.push(name);
-            changes.push(change);
-        }
-        match call.handle.change(changes.clone()).await {
-            Ok(()) => {}
-            Err(ChangeError::Failed(error)) => return Err(error.into()),
-            Err(ChangeError::Refused(at, reason)) => {
-                let name = &names[at];
-                return Err(Failure::text(format!(
-                    "ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}"
-                )));
+pub(super) async fn config_set(call: TaskCall) -> Result {
+    if !call.arguments.len().is_multiple_of(2) {
+        return Err(Failure::Syntax);
+    }
+    let rejected = |name: &str, reason: &str| {
+        let prefix = "ERR CONFIG SET failed (possibly related to argument";
+        Failure::text(format!("{prefix} '{name}') - {reason}"))
+    };
+    let (mut names, mut changes) = (Vec::new(), NewValues::new());
+    for pair in call.arguments[2..].chunks_exact(2) {
+        let (name, value) = (text(&pair[0]).to_ascii_lowercase(), text(&pair[1]));
+        let Some(change) = to_gridkv_setting(&name, &value) else {
+            let known = redis_settings(&call.handle.node().config, None);
+            if known.iter().any(|(known, _)| *known == name) {
+                return Err(rejected(&name, "can't set immutable config"));
             }
-        }
-        call.handle.node().server().changed.note(&changes);
-        call.reply_ok();
-        Ok(())
-    })
+            let text =
+                format!("ERR Unknown option or number of arguments for CONFIG SET - '{name}'");
+            return Err(Failure::text(text));
+        };
+        names.push(name);
+        changes.push(change);
+    }
+    call.handle.change(changes.clone()).await.map_err(|error| match error {
+        ChangeError::Failed(error) => Failure::from(error),
+        ChangeError::Refused(index, reason) => rejected(&names[index], &reason),
+    })?;
+    call.handle.node().server().changed.note(&changes);
+    call.reply_ok();
+    Ok(())
 }
 
 /// `CONFIG REWRITE`
-pub(super) fn config_rewrite(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let node = call.handle.node();
-        let no_file = || Failure::text("ERR The server is running without a config file");
-        let written = node.server().changed.write(node.config.file.as_ref().ok_or_else(no_file)?);
-        written.map_err(|reason| Failure::text(format!("ERR Rewriting config file: {reason}")))?;
-        call.reply_ok();
-        Ok(())
-    })
+#[expect(clippy::unused_async, reason = "task handlers are async")]
+pub(super) async fn config_rewrite(call: TaskCall) -> Result {
+    let node = call.handle.node();
+    let no_file = || Failure::text("ERR The server is running without a config file");
+    let written = node.server().changed.write(node.config.file.as_ref().ok_or_else(no_file)?);
+    written.map_err(|reason| Failure::text(format!("ERR Rewriting config file: {reason}")))?;
+    call.reply_ok();
+    Ok(())
 }
 
 /// `CONFIG RESETSTAT`
-pub(super) fn config_reset_stat(call: TaskCall) -> Task {
-    Box::pin(async move {
-        call.handle.on_all_cores(ServerCore::reset_stats).await?;
-        call.reply_ok();
-        Ok(())
-    })
+pub(super) async fn config_reset_stat(call: TaskCall) -> Result {
+    call.handle.on_all_cores(ServerCore::reset_stats).await?;
+    call.reply_ok();
+    Ok(())
 }
 
 /// `CLIENT LIST [TYPE type] [ID id ...]`
-pub(super) fn client_list(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let (mut ids, mut expected): (Option<Vec<i64>>, _) = (None, None);
-        match call.arguments[2..].split_first() {
-            None => {}
-            Some((arg, rest)) if is_word(arg, "ID") && !rest.is_empty() => {
-                let parsed: Result<Vec<i64>, _> = rest.iter().map(|id| integer(id)).collect();
-                ids = Some(parsed.map_err(|_| Failure::text("ERR Invalid client ID"))?);
-            }
-            Some((arg, [kind])) if is_word(arg, "TYPE") => {
-                expected = Some(parse_client_type(kind)?);
-            }
-            Some(_) => return Err(Failure::Syntax),
+pub(super) async fn client_list(call: TaskCall) -> Result {
+    let mut ids: Option<Vec<i64>> = None;
+    let mut expected = None;
+    match call.arguments[2..].split_first() {
+        None => {}
+        Some((arg, rest)) if is_word(arg, "ID") && !rest.is_empty() => {
+            let parsed: Result<Vec<i64>, _> = rest.iter().map(|id| integer(id)).collect();
+            ids = Some(parsed.map_err(|_| Failure::text("ERR Invalid client ID"))?);
         }
-        let list = move |runtime: &mut ServerCore| {
-            let describe = |session: &crate::server::session::Session| {
-                let line = describe(
-                    &session.client,
-                    &runtime.state,
-                    session.memory_bytes(),
-                    session.unread_bytes(),
-                );
-                (session.client.id, line)
-            };
-            let sessions = runtime
-                .server
-                .sessions()
-                .filter(|it| expected.is_none_or(|expected| expected == type_of(&it.client)));
-            sessions.map(describe).collect::<Vec<_>>()
-        };
-        let mut lines: Vec<_> =
-            call.handle.on_all_cores(list).await?.into_iter().flatten().collect();
-        lines.sort_unstable();
-        let is_listed = |id: u64| {
-            ids.as_ref().is_none_or(|ids| i64::try_from(id).is_ok_and(|id| ids.contains(&id)))
-        };
-        let report: String =
-            lines.into_iter().filter(|(id, _)| is_listed(*id)).map(|(_, line)| line).collect();
-        call.reply(|reply| reply.verbatim(*b"txt", report.as_bytes()));
-        Ok(())
-    })
+        Some((arg, [kind])) if is_word(arg, "TYPE") => expected = Some(parse_client_type(kind)?),
+        Some(_) => return Err(Failure::Syntax),
+    }
+    let list = move |host: &mut ServerCore| {
+        let mut lines = Vec::new();
+        for session in host.server.sessions() {
+            let client = &session.client;
+            if expected.is_none_or(|kind| kind == type_of(client)) {
+                let (memory, unread) = (session.memory_bytes(), session.unread_bytes());
+                lines.push((client.id, describe(client, &host.state, memory, unread)));
+            }
+        }
+        lines
+    };
+    let mut lines = call.handle.on_all_cores(list).await?.into_iter().flatten().collect::<Vec<_>>();
+    lines.sort_unstable();
+    let is_listed = |id: u64| {
+        ids.as_ref().is_none_or(|ids| i64::try_from(id).is_ok_and(|id| ids.contains(&id)))
+    };
+    let report: String =
+        lines.into_iter().filter(|(id, _)| is_listed(*id)).map(|(_, line)| line).collect();
+    call.reply(|reply| reply.verbatim(*b"txt", report.as_bytes()));
+    Ok(())
 }
 
 /// Parses a Redis client type. Only `normal` and `pubsub` clients exist here.
-fn parse_client_type(arg: &[u8]) -> Result<&'static str, Failure> {
+fn parse_client_type(arg: &[u8]) -> Result<&'static str> {
     let known =
         ["normal", "pubsub", "master", "replica", "slave"].into_iter().find(|it| is_word(arg, it));
     known.ok_or_else(|| Failure::text(format!("ERR Unknown client type '{}'", text(arg))))
@@ -273,11 +247,11 @@ struct KillFilter {
     age_min: Option<Duration>,
     client_type: Option<&'static str>,
     user: Option<String>,
-    // The client that is exempt because of `SKIPME`.
+    /// The client that is exempt because of `SKIPME`.
     skipped_client: Option<u64>,
 }
 
-fn parse_kill(call: &TaskCall) -> Result<KillFilter, Failure> {
+fn parse_kill(call: &TaskCall) -> Result<KillFilter> {
     let mut filter = KillFilter { skipped_client: Some(call.client_id), ..KillFilter::default() };
     for pair in call.arguments[2..].chunks(2) {
         let [arg, value] = pair else { return Err(Failure::Syntax) };
@@ -291,7 +265,7 @@ fn parse_kill(call: &TaskCall) -> Result<KillFilter, Failure> {
             _ if is_word(arg, "LADDR") => filter.local_address = Some(value.clone()),
             _ if is_word(arg, "TYPE") => filter.client_type = Some(parse_client_type(value)?),
             _ if is_word(arg, "USER") => {
-                let name = text(value).to_string();
+                let name = text(value);
                 if call.handle.node().server().users.get(&name).is_none() {
                     return Err(Failure::text(format!("ERR No such user '{name}'")));
                 }
@@ -313,80 +287,70 @@ fn parse_kill(call: &TaskCall) -> Result<KillFilter, Failure> {
 }
 
 /// `CLIENT KILL addr:port`, `CLIENT KILL [ID id] [ADDR addr] [LADDR addr] [SKIPME yes|no] ...`
-pub(super) fn client_kill(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let is_old_form = call.arguments.len() == 3;
-        let filter = if is_old_form {
-            KillFilter { address: Some(call.arguments[2].clone()), ..KillFilter::default() }
-        } else {
-            parse_kill(&call)?
-        };
-        let own = call.client_id;
-        let kill = move |runtime: &mut ServerCore| kill_on_core(runtime, &filter, own);
-        let killed: usize = call.handle.on_all_cores(kill).await?.into_iter().sum();
-        match (is_old_form, killed) {
-            (true, 0) => return Err(Failure::text("ERR No such client")),
-            (true, _) => call.reply_ok(),
-            (false, _) => {
-                call.reply(|reply| reply.integer(len_integer(killed)));
-            }
-        }
-        Ok(())
-    })
+pub(super) async fn client_kill(call: TaskCall) -> Result {
+    let is_old_form = call.arguments.len() == 3;
+    let filter = if is_old_form {
+        KillFilter { address: Some(call.arguments[2].clone()), ..KillFilter::default() }
+    } else {
+        parse_kill(&call)?
+    };
+    let own = call.client_id;
+    let kill = move |host: &mut ServerCore| kill_on_core(host, &filter, own);
+    let killed: usize = call.handle.on_all_cores(kill).await?.into_iter().sum();
+    match (is_old_form, killed) {
+        (true, 0) => return Err(Failure::text("ERR No such client")),
+        (true, _) => call.reply_ok(),
+        (false, _) => call.reply(|reply| reply.number(killed)),
+    }
+    Ok(())
 }
 
 /// Closes the selected clients. The client that sent the command is closed after it receives the
 /// reply.
-fn kill_on_core(runtime: &mut ServerCore, filter: &KillFilter, own: u64) -> usize {
-    let now = runtime.state.now;
+fn kill_on_core(host: &mut ServerCore, filter: &KillFilter, own: u64) -> usize {
+    let now = host.state.now;
     let address_matches = |expected: &Option<Vec<u8>>, address: Option<&ClientAddress>| {
-        expected.as_ref().is_none_or(|expected| {
-            address
-                .is_some_and(|address| address.to_redis_format().as_bytes() == expected.as_slice())
-        })
+        expected.is_none() || *expected == address.map(|it| it.to_redis_format().into_bytes())
     };
-    let is_selected = |session: &&crate::server::session::Session| {
+    let is_selected = |session: &&Session| {
         let client = &session.client;
+        let age = now.saturating_duration_since(client.connected_at);
         filter.client_type.is_none_or(|expected| expected == type_of(client))
             && filter.user.as_ref().is_none_or(|name| *name == client.user.name)
             && filter.skipped_client != Some(client.id)
             && filter.id.is_none_or(|id| id == client.id)
             && address_matches(&filter.address, Some(&client.address))
             && address_matches(&filter.local_address, client.local_address.as_ref())
-            && filter
-                .age_min
-                .is_none_or(|age| now.saturating_duration_since(client.connected_at) >= age)
+            && filter.age_min.is_none_or(|age_min| age >= age_min)
     };
     let selected: Vec<u64> =
-        runtime.server.sessions().filter(is_selected).map(|session| session.client.id).collect();
-    let kill =
-        |id: &u64| if *id == own { runtime.server.finish(*id) } else { runtime.server.kill(*id) };
+        host.server.sessions().filter(is_selected).map(|session| session.client.id).collect();
+    let kill = |id: &u64| if *id == own { host.server.finish(*id) } else { host.server.kill(*id) };
     selected.into_iter().filter(kill).count()
 }
 
 /// `SHUTDOWN [NOSAVE | SAVE] [NOW] [FORCE]`: requests a graceful shutdown, like SIGTERM.
-pub(super) fn shutdown(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let has_flag = |name: &str| call.arguments[1..].iter().any(|arg| is_word(arg, name));
-        if has_flag("SAVE") && has_flag("NOSAVE") {
+#[expect(clippy::unused_async, reason = "task handlers are async")]
+pub(super) async fn shutdown(call: TaskCall) -> Result {
+    let has_flag = |name: &str| call.arguments[1..].iter().any(|arg| is_word(arg, name));
+    if has_flag("SAVE") && has_flag("NOSAVE") {
+        return Err(Failure::Syntax);
+    }
+    for arg in &call.arguments[1..] {
+        if is_word(arg, "ABORT") {
+            return Err(Failure::text("ERR No shutdown in progress."));
+        }
+        if !["NOSAVE", "SAVE", "NOW", "FORCE"].iter().any(|known| is_word(arg, known)) {
             return Err(Failure::Syntax);
         }
-        for arg in &call.arguments[1..] {
-            if is_word(arg, "ABORT") {
-                return Err(Failure::text("ERR No shutdown in progress."));
-            }
-            if !["NOSAVE", "SAVE", "NOW", "FORCE"].iter().any(|known| is_word(arg, known)) {
-                return Err(Failure::Syntax);
-            }
-        }
-        call.handle.node().shutdown_requested.store(true, Ordering::Release);
-        // As in Redis, the connection is closed without a reply.
-        Ok(())
-    })
+    }
+    call.handle.node().shutdown_requested.store(true, Ordering::Release);
+    // As in Redis, the connection is closed without a reply.
+    Ok(())
 }
 
 /// Returns an error if `debug_commands` is off.
-fn check_debug(is_enabled: bool) -> Result<(), Failure> {
+fn check_debug(is_enabled: bool) -> Result {
     if is_enabled {
         return Ok(());
     }
@@ -397,33 +361,27 @@ fn check_debug(is_enabled: bool) -> Result<(), Failure> {
 }
 
 /// `DEBUG PANIC`: panics the client's core as a bug would, to test how an application reacts.
-pub(super) fn debug_panic(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(super) fn debug_panic(call: &mut SessionCall<'_, '_>) -> Result {
     check_debug(call.state.settings.debug_commands)?;
     panic!("DEBUG PANIC requested by {}", call.client.address);
 }
 
 /// `DEBUG SLEEP seconds`: blocks only this client.
-pub(super) fn debug_sleep(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let is_enabled = call
-            .handle
-            .on_core(call.core, |runtime: &mut ServerCore| runtime.state.settings.debug_commands)
-            .await?;
-        check_debug(is_enabled)?;
-        let seconds = text(&call.arguments[2]).parse::<f64>().ok();
-        let duration = seconds.and_then(|it| Duration::try_from_secs_f64(it).ok());
-        let duration = duration.ok_or(Failure::NotAFloat)?;
-        crate::runtime::executor::pause(duration.min(Duration::from_secs(3_600))).await;
-        call.reply_ok();
-        Ok(())
-    })
+pub(super) async fn debug_sleep(call: TaskCall) -> Result {
+    let is_enabled = |host: &mut ServerCore| host.state.settings.debug_commands;
+    check_debug(call.handle.on_core(call.core, is_enabled).await?)?;
+    let seconds = text(&call.arguments[2]).parse::<f64>().ok();
+    let duration = seconds.and_then(|it| Duration::try_from_secs_f64(it).ok());
+    let duration = duration.ok_or(Failure::NotAFloat)?;
+    crate::runtime::executor::pause(duration.min(Duration::from_secs(3_600))).await;
+    call.reply_ok();
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Every setting that can be changed can be read.
     #[test]
     fn changeable_settings_are_readable() {
         let readable = redis_settings(&Config::default(), None);

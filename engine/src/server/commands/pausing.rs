@@ -5,8 +5,7 @@ use std::time::{Duration, Instant};
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{Command, Flag, Run, integer, is_word};
 
-use super::TaskCall;
-use super::node::Task;
+use super::{Result, TaskCall};
 use crate::server::driver::ServerCore;
 use crate::server::state::Paused;
 
@@ -20,40 +19,37 @@ impl Paused {
 
     /// Combines two pauses, keeping the later end and the stricter mode.
     fn merged_with(self, other: Option<Self>) -> Self {
-        other.map_or(self, |it| Self { until: it.until.max(self.until), all: it.all || self.all })
+        let Some(other) = other else { return self };
+        Self { until: self.until.max(other.until), all: self.all || other.all }
     }
 }
 
 /// `CLIENT PAUSE milliseconds [WRITE | ALL]`
-pub(crate) fn pause(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let millis = integer(&call.arguments[2]).ok().and_then(|it| u64::try_from(it).ok());
-        let text = "ERR timeout is not an integer or out of range";
-        let time = Duration::from_millis(millis.ok_or_else(|| Failure::text(text))?);
-        let until = Instant::now().checked_add(time).ok_or_else(|| Failure::text(text))?;
-        let all = match call.arguments.get(3) {
-            None => true,
-            Some(arg) if is_word(arg, "ALL") => true,
-            Some(arg) if is_word(arg, "WRITE") && call.arguments.len() == 4 => false,
-            Some(_) => return Err(Failure::Syntax),
-        };
-        let requested = Paused { until, all };
-        let apply = move |runtime: &mut ServerCore| {
-            runtime.state.paused = Some(requested.merged_with(runtime.state.paused));
-        };
-        call.handle.on_all_cores(apply).await?;
-        call.reply_ok();
-        Ok(())
-    })
+pub(crate) async fn pause(call: TaskCall) -> Result {
+    let millis = integer(&call.arguments[2]).ok().and_then(|it| u64::try_from(it).ok());
+    let text = "ERR timeout is not an integer or out of range";
+    let time = Duration::from_millis(millis.ok_or_else(|| Failure::text(text))?);
+    let until = Instant::now().checked_add(time).ok_or_else(|| Failure::text(text))?;
+    let all = match call.arguments.get(3) {
+        None => true,
+        Some(arg) if is_word(arg, "ALL") => true,
+        Some(arg) if is_word(arg, "WRITE") && call.arguments.len() == 4 => false,
+        Some(_) => return Err(Failure::Syntax),
+    };
+    let requested = Paused { until, all };
+    let apply = move |host: &mut ServerCore| {
+        host.state.paused = Some(requested.merged_with(host.state.paused));
+    };
+    call.handle.on_all_cores(apply).await?;
+    call.reply_ok();
+    Ok(())
 }
 
 /// `CLIENT UNPAUSE`
-pub(crate) fn unpause(call: TaskCall) -> Task {
-    Box::pin(async move {
-        call.handle.on_all_cores(ServerCore::end_pause).await?;
-        call.reply_ok();
-        Ok(())
-    })
+pub(crate) async fn unpause(call: TaskCall) -> Result {
+    call.handle.on_all_cores(ServerCore::end_pause).await?;
+    call.reply_ok();
+    Ok(())
 }
 
 impl ServerCore {

@@ -3,8 +3,8 @@
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{is_word, text};
 
-use super::TaskCall;
-use super::node::Task;
+use super::reply::ReplyExt as _;
+use super::{Result, TaskCall};
 use crate::backup::snapshot::{SnapshotError, start};
 
 impl From<SnapshotError> for Failure {
@@ -19,51 +19,44 @@ impl From<SnapshotError> for Failure {
 }
 
 /// `BGSAVE [SCHEDULE]`: starts a snapshot named after the current time.
-pub(super) fn background_save(call: TaskCall) -> Task {
-    Box::pin(async move {
-        match &call.arguments[1..] {
-            [] => {}
-            // `SCHEDULE` has no effect, because a snapshot never waits for another kind of job.
-            [arg] if is_word(arg, "SCHEDULE") => {}
-            _ => return Err(Failure::Syntax),
-        }
-        // The result is available through LASTSAVE and INFO.
-        drop(start(&call.handle, None, None)?);
-        call.reply(|reply| reply.simple("Background saving started"));
-        Ok(())
-    })
+#[expect(clippy::unused_async, reason = "task handlers are async")]
+pub(super) async fn background_save(call: TaskCall) -> Result {
+    match &call.arguments[1..] {
+        [] => {}
+        // `SCHEDULE` has no effect, because a snapshot never waits for another kind of job.
+        [arg] if is_word(arg, "SCHEDULE") => {}
+        _ => return Err(Failure::Syntax),
+    }
+    // The result is available through LASTSAVE and INFO.
+    drop(start(&call.handle, None, None)?);
+    call.reply(|reply| reply.simple("Background saving started"));
+    Ok(())
 }
 
 /// `SAVE`: takes a snapshot named after the current time. Blocks only this client.
-pub(super) fn save(call: TaskCall) -> Task {
-    Box::pin(async move {
-        call.handle.snapshot(None).await?;
-        call.reply_ok();
-        Ok(())
-    })
+pub(super) async fn save(call: TaskCall) -> Result {
+    call.handle.snapshot(None).await?;
+    call.reply_ok();
+    Ok(())
 }
 
 /// `LASTSAVE`: returns the time at which the last successful snapshot was requested, or the node's
 /// start time if there is none.
-pub(super) fn last_save(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let saved_at = call.handle.node().snapshots.metrics().saved_at;
-        let seconds = i64::try_from(saved_at.as_millis() / 1_000).unwrap_or(i64::MAX);
-        call.reply(|reply| reply.integer(seconds));
-        Ok(())
-    })
+#[expect(clippy::unused_async, reason = "task handlers are async")]
+pub(super) async fn last_save(call: TaskCall) -> Result {
+    let saved_at = call.handle.node().snapshots.metrics().saved_at;
+    call.reply(|reply| reply.number(saved_at.as_millis() / 1_000));
+    Ok(())
 }
 
 /// `GRIDKV SNAPSHOT [name]`: takes a snapshot and replies with its directory.
-pub(super) fn snapshot(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let name = match &call.arguments[2..] {
-            [] => None,
-            [name] => Some(text(name)),
-            _ => return Err(Failure::Arity("gridkv|snapshot".to_owned())),
-        };
-        let info = call.handle.snapshot(name.as_deref()).await?;
-        call.reply(|reply| reply.bulk(info.path.display().to_string().as_bytes()));
-        Ok(())
-    })
+pub(super) async fn snapshot(call: TaskCall) -> Result {
+    let name = match &call.arguments[2..] {
+        [] => None,
+        [name] => Some(text(name)),
+        _ => return Err(Failure::Arity("gridkv|snapshot".to_owned())),
+    };
+    let info = call.handle.snapshot(name.as_deref()).await?;
+    call.reply(|reply| reply.bulk(info.path.display().to_string().as_bytes()));
+    Ok(())
 }

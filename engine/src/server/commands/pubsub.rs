@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use gridkv_core::commands::failure::Failure;
-use gridkv_core::commands::strings::len_integer;
 use gridkv_core::commands::{integer, is_word, text};
 use gridkv_core::glob;
 use gridkv_core::pubsub::TopicKind;
@@ -12,12 +11,10 @@ use gridkv_core::pubsub::router::ClientAt;
 use gridkv_core::pubsub::tracking::{Mode, Options};
 use gridkv_core::shard::KEY_BYTES_MAX;
 
-use super::node::Task;
-use super::{SessionCall, TaskCall};
+use super::reply::ReplyExt as _;
+use super::{Result, SessionCall, TaskCall};
 use crate::server::driver::ServerCore;
 use crate::server::feed::invalidations::PREFIX_COUNT_MAX;
-
-type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// Maximum number of steps for matching all channels against a pattern, about 50 ms.
 const LIST_STEPS_MAX: u64 = 50_000_000;
@@ -43,78 +40,70 @@ pub(super) fn channels(call: &mut SessionCall<'_, '_>) -> Result {
             )));
         }
     };
-    let (mut names, mut steps) = (Some(Vec::new()), LIST_STEPS_MAX);
+    // Becomes `None` when the steps run out.
+    let mut names = Some(Vec::new());
+    let mut steps = LIST_STEPS_MAX;
     call.state.node.pubsub.directory.visit(kind_of(call), |name| {
-        match names
-            .as_mut()
-            .and_then(|names| Some((glob::matches_within(pattern, name, &mut steps)?, names)))
-        {
-            Some((is_match, names)) => names.extend(is_match.then(|| name.to_vec())),
+        let Some(matching) = &mut names else { return };
+        match glob::matches_within(pattern, name, &mut steps) {
+            Some(is_match) => matching.extend(is_match.then(|| name.to_vec())),
             None => names = None,
         }
     });
     let names = names.ok_or_else(|| {
         Failure::text("ERR matching the channels against this pattern takes too long")
     })?;
-    call.reply.array(names.len());
-    names.iter().for_each(|name| call.reply.bulk(name));
+    call.reply.bulk_array(&names);
     Ok(())
 }
 
 /// `PUBSUB NUMSUB [channel ...]`, `PUBSUB SHARDNUMSUB [channel ...]`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn subscriber_counts(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(2 * (call.arguments.len() - 2));
     for name in &call.arguments[2..] {
         let count = call.state.node.pubsub.directory.count(kind_of(call), name);
         call.reply.bulk(name);
-        call.reply.integer(len_integer(count));
+        call.reply.number(count);
     }
     Ok(())
 }
 
 /// `PUBSUB NUMPAT`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn pattern_count(call: &mut SessionCall<'_, '_>) -> Result {
-    call.reply
-        .integer(len_integer(call.state.node.pubsub.directory.topic_count(TopicKind::Pattern)));
+    call.reply.number(call.state.node.pubsub.directory.topic_count(TopicKind::Pattern));
     Ok(())
 }
 
 /// `CLIENT TRACKING ON | OFF [REDIRECT id] [PREFIX prefix ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]`
-pub(super) fn tracking(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let (mut options, redirect) = parse_tracking(&call.arguments[2..])?;
-        if let Some(id) = redirect.map(i64::cast_unsigned) {
-            let find =
-                move |runtime: &mut ServerCore| runtime.server.find_target(&mut runtime.state, id);
-            let core =
-                call.handle.on_all_cores(find).await?.into_iter().position(|is_here| is_here);
-            let core = core.ok_or_else(|| {
-                Failure::text("ERR The client ID you want redirect to does not exist")
-            })?;
-            options.iter_mut().for_each(|it| it.redirect = Some(ClientAt { id, core }));
-        }
-        let connection = call.reply_slot.connection.into();
-        let track = move |runtime: &mut ServerCore| {
-            runtime.server.track(&mut runtime.state, connection, options)
-        };
-        call.handle.on_core(call.core, track).await??;
-        call.reply_ok();
-        Ok(())
-    })
+pub(super) async fn tracking(call: TaskCall) -> Result {
+    let (mut options, redirect) = parse_tracking(&call.arguments[2..])?;
+    if let Some(id) = redirect.map(i64::cast_unsigned) {
+        let find = move |host: &mut ServerCore| host.server.find_target(&mut host.state, id);
+        let core = call.handle.on_all_cores(find).await?.into_iter().position(|is_here| is_here);
+        let core = core.ok_or_else(|| {
+            Failure::text("ERR The client ID you want redirect to does not exist")
+        })?;
+        options.iter_mut().for_each(|it| it.redirect = Some(ClientAt { id, core }));
+    }
+    let connection = call.reply_slot.connection.into();
+    let track =
+        move |host: &mut ServerCore| host.server.track(&mut host.state, connection, options);
+    call.handle.on_core(call.core, track).await??;
+    call.reply_ok();
+    Ok(())
 }
 
 /// Parses `CLIENT TRACKING`. Returns the options, or `None` for `OFF`, and the client ID of
 /// `REDIRECT`.
 fn parse_tracking(args: &[Vec<u8>]) -> Result<(Option<Options>, Option<i64>)> {
-    let (mut redirect, mut prefixes, mut flags) = (None, Vec::new(), [false; 4]);
+    const FLAGS: [&str; 4] = ["BCAST", "OPTIN", "OPTOUT", "NOLOOP"];
+    let mut flags = [false; FLAGS.len()];
+    let mut prefixes = Vec::new();
+    let mut redirect = None;
     let mut rest = args[1..].iter();
     while let Some(arg) = rest.next() {
-        if let Some(at) =
-            ["BCAST", "OPTIN", "OPTOUT", "NOLOOP"].iter().position(|it| is_word(arg, it))
-        {
-            flags[at] = true;
+        if let Some(index) = FLAGS.iter().position(|flag| is_word(arg, flag)) {
+            flags[index] = true;
         } else if is_word(arg, "PREFIX") {
             prefixes.push(&rest.next().ok_or(Failure::Syntax)?[..]);
         } else if !is_word(arg, "REDIRECT") {
@@ -140,15 +129,8 @@ fn parse_tracking(args: &[Vec<u8>]) -> Result<(Option<Options>, Option<i64>)> {
     };
     let mode = mode.map_err(Failure::text)?;
     prefixes.extend((is_broadcast && prefixes.is_empty()).then_some(&b""[..]));
-    Ok((
-        Some(Options {
-            mode,
-            prefixes: checked_prefixes(&prefixes)?,
-            skips_own_writes,
-            redirect: None,
-        }),
-        redirect,
-    ))
+    let prefixes = checked_prefixes(&prefixes)?;
+    Ok((Some(Options { mode, prefixes, skips_own_writes, redirect: None }), redirect))
 }
 
 /// Checks that the prefixes are within the limits and do not overlap.
@@ -162,10 +144,12 @@ fn checked_prefixes(prefixes: &[&[u8]]) -> Result<BTreeSet<Vec<u8>>> {
     let mut sorted: Vec<(&[u8], usize)> = prefixes.iter().copied().zip(0..).collect();
     sorted.sort_unstable();
     if let Some(pair) = sorted.windows(2).find(|pair| pair[1].0.starts_with(pair[0].0)) {
+        // Name the two in the order in which the client sent them.
         let [first, second] =
             [pair[0].1.min(pair[1].1), pair[0].1.max(pair[1].1)].map(|at| text(prefixes[at]));
         return Err(Failure::text(format!(
-            "ERR Prefix '{first}' overlaps with another provided prefix '{second}'. Prefixes for a single client must not overlap."
+            "ERR Prefix '{first}' overlaps with another provided prefix '{second}'. Prefixes for a \
+             single client must not overlap."
         )));
     }
     Ok(prefixes.iter().map(|it| it.to_vec()).collect())
@@ -175,7 +159,8 @@ fn checked_prefixes(prefixes: &[&[u8]]) -> Result<BTreeSet<Vec<u8>>> {
 pub(super) fn caching(call: &mut SessionCall<'_, '_>) -> Result {
     let Some(tracking) = &mut call.client.tracking else {
         return Err(Failure::text(
-            "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN or OPTOUT mode enabled",
+            "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN \
+             or OPTOUT mode enabled",
         ));
     };
     let choices = [("YES", Mode::OptIn, "OPTIN"), ("NO", Mode::OptOut, "OPTOUT")];
@@ -193,37 +178,33 @@ pub(super) fn caching(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `CLIENT GETREDIR`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn redirect(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(call.client.redirect());
     Ok(())
 }
 
 /// `CLIENT TRACKINGINFO`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn tracking_info(call: &mut SessionCall<'_, '_>) -> Result {
     let options = call.state.feed.trackers.get(call.client.id).map(|(options, _)| options);
-    let flags = call.client.tracking.as_ref().zip(options).map_or_else(
-        || vec![("off", true)],
-        |(it, options)| {
-            vec![
-                ("on", true),
-                ("bcast", it.mode == Mode::Broadcast),
-                ("optin", it.mode == Mode::OptIn),
-                ("caching-yes", it.mode == Mode::OptIn && it.is_exception),
-                ("optout", it.mode == Mode::OptOut),
-                ("caching-no", it.mode == Mode::OptOut && it.is_exception),
-                ("noloop", options.skips_own_writes),
-                ("broken_redirect", it.is_redirect_broken),
-            ]
-        },
-    );
+    let mut flags = match call.client.tracking.as_ref().zip(options) {
+        None => vec![("off", true)],
+        Some((tracking, options)) => vec![
+            ("on", true),
+            ("bcast", tracking.mode == Mode::Broadcast),
+            ("optin", tracking.mode == Mode::OptIn),
+            ("caching-yes", tracking.mode == Mode::OptIn && tracking.is_exception),
+            ("optout", tracking.mode == Mode::OptOut),
+            ("caching-no", tracking.mode == Mode::OptOut && tracking.is_exception),
+            ("noloop", options.skips_own_writes),
+            ("broken_redirect", tracking.is_redirect_broken),
+        ],
+    };
+    flags.retain(|(_, is_set)| *is_set);
     call.reply.map(3);
     call.reply.bulk(b"flags");
-    call.reply.set(flags.iter().filter(|it| it.1).count());
-    flags.iter().filter(|it| it.1).for_each(|it| call.reply.bulk(it.0.as_bytes()));
-    call.reply.bulk(b"redirect");
-    call.reply.integer(call.client.redirect());
+    call.reply.set(flags.len());
+    flags.iter().for_each(|(name, _)| call.reply.bulk(name.as_bytes()));
+    call.reply.number_entry("redirect", call.client.redirect());
     call.reply.bulk(b"prefixes");
     call.reply.array(options.map_or(0, |it| it.prefixes.len()));
     options.iter().flat_map(|it| &it.prefixes).for_each(|prefix| call.reply.bulk(prefix));

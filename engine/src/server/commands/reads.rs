@@ -1,5 +1,6 @@
 //! Reads of one key of any type, for commands that run as tasks.
 
+use gridkv_cluster::ValueType;
 use gridkv_core::error::Error;
 use gridkv_core::job::Access;
 use gridkv_core::shard::{Shard, Versioned};
@@ -13,11 +14,8 @@ pub(super) async fn get_any(handle: &Handle, key: &[u8]) -> Result<Option<Versio
     handle.on_owner(Access::Read, key.to_vec(), get).await
 }
 
-/// Returns the type of the value of `key`.
-pub(super) async fn type_of(
-    handle: &Handle,
-    key: &[u8],
-) -> Result<Option<gridkv_cluster::ValueType>, Error> {
+/// Returns `None` if the key does not exist.
+pub(super) async fn type_of(handle: &Handle, key: &[u8]) -> Result<Option<ValueType>, Error> {
     let inspect = |shard: &mut Shard, key: &[u8]| {
         Ok(shard.inspect(shard.key(key))?.map(|record| record.value_type))
     };

@@ -3,13 +3,12 @@
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::scripts::cache::digest;
 
-use super::{SessionCall, TaskCall};
-
-type Result<T = ()> = std::result::Result<T, Failure>;
+use super::{Result, SessionCall, TaskCall};
 
 /// Rejects a multi-key `EVAL` in a cluster, where the keys cannot be modified atomically.
-pub(super) fn eval_in_steps(_: TaskCall) -> std::pin::Pin<Box<dyn Future<Output = Result>>> {
-    Box::pin(async { Err(Failure::text("ERR in a cluster a script may use only one key")) })
+#[expect(clippy::unused_async, reason = "task handlers are async")]
+pub(super) async fn eval_in_steps(_: TaskCall) -> Result {
+    Err(Failure::text("ERR in a cluster a script may use only one key"))
 }
 
 /// `SCRIPT LOAD script`
@@ -23,7 +22,6 @@ pub(super) fn load(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `SCRIPT EXISTS digest [digest ...]`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(call.arguments.len() - 2);
     for digest in &call.arguments[2..] {
@@ -34,7 +32,6 @@ pub(super) fn exist(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `SCRIPT FLUSH [ASYNC | SYNC]`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn flush(call: &mut SessionCall<'_, '_>) -> Result {
     call.state.shared.scripts.clear();
     call.reply.ok();

@@ -5,16 +5,15 @@ use gridkv_core::acl::denied::Denied;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{REDIS_VERSION, integer, is_word, text};
 use gridkv_core::pubsub::tracking::Mode;
-use gridkv_core::resp::{Protocol, Reply};
+use gridkv_core::resp::Protocol;
 use rustix::time::{ClockId, clock_gettime};
 
-use super::SessionCall;
 use super::docs::checked_pattern;
+use super::reply::ReplyExt as _;
+use super::{Result, SessionCall};
 use crate::config::ClientAddress;
 use crate::server::session::{Client, ReplyMode};
 use crate::server::state::ServerState;
-
-type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// `PING [message]`
 pub(super) fn ping(call: &mut SessionCall<'_, '_>) -> Result {
@@ -32,19 +31,15 @@ pub(super) fn ping(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `ECHO message`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn echo(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.bulk(call.arguments[1]);
     Ok(())
 }
 
 /// `TIME`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn time(call: &mut SessionCall<'_, '_>) -> Result {
     let now = clock_gettime(ClockId::Realtime);
-    call.reply.array(2);
-    call.reply.bulk(now.tv_sec.to_string().as_bytes());
-    call.reply.bulk((now.tv_nsec / 1_000).to_string().as_bytes());
+    call.reply.bulk_array(&[now.tv_sec.to_string(), (now.tv_nsec / 1_000).to_string()]);
     Ok(())
 }
 
@@ -59,7 +54,6 @@ pub(super) fn select(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `QUIT`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn quit(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.ok();
     call.client.wants_close = true;
@@ -67,7 +61,6 @@ pub(super) fn quit(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `RESET`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn reset(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.protocol = Protocol::Resp2;
     let users = &call.state.shared.users;
@@ -112,13 +105,9 @@ pub(super) fn auth(call: &mut SessionCall<'_, '_>) -> Result {
 fn authenticate(client: &mut Client, state: &ServerState, user: &[u8], password: &[u8]) -> Result {
     let Some(found) = state.shared.users.authenticate(user, password) else {
         let named_user = state.shared.users.get(&text(user));
-        state.shared.users.refusals.note(
-            Denied::login(),
-            "toplevel",
-            named_user.as_deref(),
-            client.address.to_redis_format(),
-            state.now,
-        );
+        let address = client.address.to_redis_format();
+        let log = &state.shared.users.refusals;
+        log.note(Denied::login(), "toplevel", named_user.as_deref(), address, state.now);
         return Err(Failure::WrongPassword);
     };
     client.user = found;
@@ -172,40 +161,29 @@ pub(super) fn hello(call: &mut SessionCall<'_, '_>) -> Result {
     }
     call.client.protocol = protocol;
     call.reply.set_protocol(protocol);
-    let is_replicated = call.state.is_replicated();
-    write_hello(&mut call.reply, call.client, is_replicated);
+    write_hello(call);
     Ok(())
 }
 
-fn write_hello(reply: &mut Reply<'_>, client: &Client, is_replicated: bool) {
+fn write_hello(SessionCall { client, state, reply, .. }: &mut SessionCall<'_, '_>) {
     reply.map(7);
-    let texts: [(&[u8], &[u8]); 2] =
-        [(b"server", b"redis"), (b"version", REDIS_VERSION.as_bytes())];
-    for (name, value) in texts {
-        reply.bulk(name);
-        reply.bulk(value);
-    }
-    reply.bulk(b"proto");
-    reply.integer(if client.protocol == Protocol::Resp3 { 3 } else { 2 });
-    reply.bulk(b"id");
-    reply.integer(i64::try_from(client.id).unwrap_or(i64::MAX));
-    reply.bulk(b"mode");
-    reply.bulk(if is_replicated { b"cluster" } else { b"standalone" });
-    reply.bulk(b"role");
-    reply.bulk(b"master");
+    reply.bulk_entry("server", "redis");
+    reply.bulk_entry("version", REDIS_VERSION);
+    reply.number_entry("proto", if client.protocol == Protocol::Resp3 { 3 } else { 2 });
+    reply.number_entry("id", client.id);
+    reply.bulk_entry("mode", if state.is_replicated() { "cluster" } else { "standalone" });
+    reply.bulk_entry("role", "master");
     reply.bulk(b"modules");
     reply.array(0);
 }
 
 /// `CLIENT ID`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn client_id(call: &mut SessionCall<'_, '_>) -> Result {
-    call.reply.integer(i64::try_from(call.client.id).unwrap_or(i64::MAX));
+    call.reply.number(call.client.id);
     Ok(())
 }
 
 /// `CLIENT INFO`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn client_info(call: &mut SessionCall<'_, '_>) -> Result {
     let line = describe(call.client, call.state, 0, 0);
     call.reply.verbatim(*b"txt", line.as_bytes());
@@ -225,15 +203,9 @@ pub(super) fn describe(
         client.local_address.as_ref().map_or_else(String::new, ClientAddress::to_redis_format);
     let [sub, psub, ssub] = client.subscriptions;
     let mut flags = String::new();
-    if client.no_evict {
-        flags.push('e');
-    }
-    if client.no_touch {
-        flags.push('T');
-    }
-    if client.is_subscribed() {
-        flags.push('P');
-    }
+    flags.extend(client.no_evict.then_some('e'));
+    flags.extend(client.no_touch.then_some('T'));
+    flags.extend(client.is_subscribed().then_some('P'));
     if let Some(tracking) = &client.tracking {
         flags.push('t');
         flags.extend(tracking.is_redirect_broken.then_some('R'));
@@ -243,10 +215,10 @@ pub(super) fn describe(
         flags.push('N');
     }
     format!(
-        "id={} addr={} laddr={local} fd=-1 name={} age={} idle={} flags={flags} db=0 sub={sub} psub={psub} \
-         ssub={ssub} multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl=0 oll=0 omem={unread_bytes} \
-         tot-mem={memory_bytes} events=r cmd={} user={} redir={} resp={} lib-name={} \
-         lib-ver={}\n",
+        "id={} addr={} laddr={local} fd=-1 name={} age={} idle={} flags={flags} db=0 sub={sub} \
+         psub={psub} ssub={ssub} multi=-1 qbuf=0 qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 \
+         obl=0 oll=0 omem={unread_bytes} tot-mem={memory_bytes} events=r cmd={} user={} redir={} \
+         resp={} lib-name={} lib-ver={}\n",
         client.id,
         client.address.to_redis_format(),
         text(&client.name),
@@ -262,7 +234,6 @@ pub(super) fn describe(
 }
 
 /// `CLIENT GETNAME`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn client_name(call: &mut SessionCall<'_, '_>) -> Result {
     if call.client.name.is_empty() {
         call.reply.null();
@@ -339,14 +310,9 @@ pub(super) fn set_reply_mode(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.reply_mode = match arg {
         _ if is_word(arg, "ON") => ReplyMode::On,
         _ if is_word(arg, "OFF") => ReplyMode::Off,
-        _ if is_word(arg, "SKIP") => {
-            // `SKIP` does not re-enable replies that are off.
-            if call.client.reply_mode == ReplyMode::Off {
-                ReplyMode::Off
-            } else {
-                ReplyMode::SkipNext
-            }
-        }
+        // `SKIP` does not re-enable replies that are off.
+        _ if is_word(arg, "SKIP") && call.client.reply_mode == ReplyMode::Off => ReplyMode::Off,
+        _ if is_word(arg, "SKIP") => ReplyMode::SkipNext,
         _ => return Err(Failure::Syntax),
     };
     if call.client.reply_mode == ReplyMode::On {
@@ -368,28 +334,24 @@ pub(super) fn config_get(call: &mut SessionCall<'_, '_>) -> Result {
     let found: Vec<_> = all.into_iter().filter(|(name, _)| matches(name)).collect();
     call.reply.map(found.len());
     for (name, value) in found {
-        call.reply.bulk(name.as_bytes());
-        call.reply.bulk(value.as_bytes());
+        call.reply.bulk_entry(name, &value);
     }
     Ok(())
 }
 
 /// `FUNCTION LIST` and `MODULE LIST`: replies with an empty list.
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn empty_list(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.array(0);
     Ok(())
 }
 
 /// Replies OK to a command that is a no-op in GridKV.
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn reply_ok(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.ok();
     Ok(())
 }
 
 /// `CLIENT UNBLOCK id`: replies 0, because no client ever blocks.
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(super) fn client_unblock(call: &mut SessionCall<'_, '_>) -> Result {
     call.reply.integer(0);
     Ok(())

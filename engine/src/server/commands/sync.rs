@@ -9,7 +9,6 @@
 //! the file, because this node cannot be the master of a Redis replica; the connection is closed. A
 //! client that reads slowly applies backpressure to the scan.
 
-use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ use gridkv_core::shard::{Key, Versioned};
 use gridkv_core::shards::{Shards, for_all};
 
 use super::reads::get_any;
-use super::{SessionCall, TaskCall};
+use super::{Result, SessionCall, TaskCall};
 use crate::api::handle::Handle;
 use crate::runtime::clock::wall_time;
 use crate::runtime::executor::pause;
@@ -35,37 +34,37 @@ const UNREAD_BYTES_MAX: usize = 1 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Number of keys read from other nodes concurrently.
 const READ_COUNT: usize = 8;
+/// Length of the end-of-file marker, fixed by the Redis replication protocol.
+const MARK_LEN: usize = 40;
 
 /// `SYNC`
-pub(super) fn sync(call: TaskCall) -> Pin<Box<dyn Future<Output = Result<(), Failure>>>> {
-    Box::pin(async move {
-        let mark: String = std::iter::repeat_with(|| fastrand::digit(16)).take(40).collect();
-        let (mut writer, mut out) = (Writer::default(), format!("$EOF:{mark}\r\n").into_bytes());
-        writer.begin(&mut out);
-        let mut next = Some(Cursor::START);
-        while let Some(from) = next {
-            let page = call.handle.scan(from, "").await?;
-            let mut keys = page.keys;
-            while !keys.is_empty() {
-                let found = read(&call.handle, &mut keys).await?;
-                for (key, record) in &found {
-                    record
-                        .iter()
-                        .for_each(|record| writer.entry(&mut out, key, record, wall_time()));
+pub(super) async fn sync(call: TaskCall) -> Result {
+    let mark: String = std::iter::repeat_with(|| fastrand::digit(16)).take(MARK_LEN).collect();
+    let mut out = format!("$EOF:{mark}\r\n").into_bytes();
+    let mut writer = Writer::default();
+    writer.begin(&mut out);
+    let mut next = Some(Cursor::START);
+    while let Some(from) = next {
+        let page = call.handle.scan(from, "").await?;
+        let mut keys = page.keys;
+        while !keys.is_empty() {
+            let found = read(&call.handle, &mut keys).await?;
+            for (key, record) in &found {
+                if let Some(record) = record {
+                    writer.entry(&mut out, key, record, wall_time());
                 }
-                send(&call, std::mem::take(&mut out)).await?;
             }
-            next = page.next;
+            send(&call, std::mem::take(&mut out)).await?;
         }
-        writer.end(&mut out);
-        out.extend_from_slice(mark.as_bytes());
-        send(&call, out).await?;
-        let client_id = call.client_id;
-        call.handle
-            .on_core(call.core, move |runtime: &mut ServerCore| runtime.server.finish(client_id))
-            .await?;
-        Ok(())
-    })
+        next = page.next;
+    }
+    writer.end(&mut out);
+    out.extend_from_slice(mark.as_bytes());
+    send(&call, out).await?;
+    let client_id = call.client_id;
+    let close = move |host: &mut ServerCore| host.server.finish(client_id);
+    call.handle.on_core(call.core, close).await?;
+    Ok(())
 }
 
 /// Removes some keys from the end of `keys` and reads them.
@@ -82,9 +81,8 @@ async fn read(
     let core_of = |token: Token| handle.node().layout.core_of(token);
     let core = core_of(handle.token_of(keys.last().expect("the step has keys")));
     // The keys of a page are ordered by core.
-    let local_keys =
-        keys.iter().rev().take_while(|key| core_of(handle.token_of(key)) == core).count();
-    let mut local_keys = keys.split_off(keys.len() - local_keys);
+    let count = keys.iter().rev().take_while(|key| core_of(handle.token_of(key)) == core).count();
+    let mut local_keys = keys.split_off(keys.len() - count);
     // Read at least one key, and as many as fit in one iteration. Disk reads are issued together.
     let read = move |shards: &mut Shards| {
         let (effort, rest) = (shards.effort().clone(), local_keys.iter().enumerate());
@@ -116,16 +114,15 @@ pub(super) async fn all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
         if all_ready { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
-    futures.into_iter().map(|(_, result)| result.expect("each future has ended")).collect()
+    futures.into_iter().map(|(_, result)| result.expect("every future has completed")).collect()
 }
 
 /// Sends a chunk of the reply and waits until the client has read most of the earlier data.
-async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result<(), Failure> {
+async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result {
     loop {
         let reply_slot = call.reply_slot;
-        let stream = move |runtime: &mut ServerCore| {
-            runtime.server.stream(&mut runtime.state, reply_slot, piece)
-        };
+        let stream =
+            move |host: &mut ServerCore| host.server.stream(&mut host.state, reply_slot, piece);
         match call.handle.on_core(call.core, stream).await? {
             None => return Err(Failure::text("ERR the client has disconnected")),
             Some(unread_bytes) if unread_bytes < UNREAD_BYTES_MAX => return Ok(()),
@@ -136,7 +133,7 @@ async fn send(call: &TaskCall, mut piece: Vec<u8>) -> Result<(), Failure> {
 }
 
 /// `REPLCONF option value`: accepts the options that `redis-cli --rdb` sends before `SYNC`.
-pub(super) fn replica_option(call: &mut SessionCall<'_, '_>) -> Result<(), Failure> {
+pub(super) fn replica_option(call: &mut SessionCall<'_, '_>) -> Result {
     let arg = call.arguments[1];
     if !["capa", "rdb-only"].iter().any(|option| is_word(arg, option)) {
         let text = format!("ERR '{}' is for Redis replication, which is not supported", text(arg));

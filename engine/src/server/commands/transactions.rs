@@ -3,7 +3,6 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::pin::Pin;
 use std::rc::Rc;
 
 use gridkv_core::account::{ENTRY_BYTES, Owner, Share};
@@ -15,10 +14,8 @@ use gridkv_core::shard::Key;
 use gridkv_core::shards::Shards;
 use gridkv_core::transaction::{Transaction, Watch};
 
-use super::{SessionCall, TaskCall};
+use super::{Result, SessionCall, TaskCall};
 use crate::api::handle::Handle;
-
-type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// The requests that a client has queued since MULTI.
 #[derive(Debug)]
@@ -67,20 +64,10 @@ impl Watches {
             return Err(Failure::text(text));
         }
         let share = watched.share.get_or_insert_with(|| owner.share());
+        // The key is stored twice: in the map and in its `Watch`.
         share.add(2 * key.len() + ENTRY_BYTES).map_err(|holder| {
             Failure::text(format!("ERR too many bytes are held for {holder} (input_limit)"))
         })
-    }
-}
-
-impl Multi {
-    fn new(owner: &Owner) -> Self {
-        Self {
-            transaction: Transaction::of_multi(),
-            is_broken: false,
-            share: owner.share(),
-            key_count: 0,
-        }
     }
 }
 
@@ -89,7 +76,10 @@ pub(crate) fn multi(call: &mut SessionCall<'_, '_>) -> Result {
     if call.client.multi.is_some() {
         return Err(Failure::text("ERR MULTI calls can not be nested"));
     }
-    call.client.multi = Some(Box::new(Multi::new(&call.state.owner(&call.client.user))));
+    let share = call.state.owner(&call.client.user).share();
+    let multi =
+        Multi { transaction: Transaction::of_multi(), is_broken: false, share, key_count: 0 };
+    call.client.multi = Some(Box::new(multi));
     call.reply.ok();
     Ok(())
 }
@@ -105,7 +95,6 @@ pub(crate) fn discard(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `UNWATCH`
-#[expect(clippy::unnecessary_wraps, reason = "must match the handler signature")]
 pub(crate) fn unwatch(call: &mut SessionCall<'_, '_>) -> Result {
     call.client.watches.take();
     call.reply.ok();
@@ -113,32 +102,28 @@ pub(crate) fn unwatch(call: &mut SessionCall<'_, '_>) -> Result {
 }
 
 /// `WATCH key [key ...]`
-pub(crate) fn watch(call: TaskCall) -> Pin<Box<dyn Future<Output = Result>>> {
-    Box::pin(async move {
-        let (watches, owner) = (&call.client.watches, &call.client.owner);
-        let mut new: BTreeSet<&Vec<u8>> = call.arguments[1..].iter().collect();
-        new.retain(|key| !watches.has(key));
-        new.iter().try_for_each(|key| watches.reserve(key, owner))?;
-        let captured = capture(&call.handle, new.into_iter().cloned().collect()).await?;
-        watches.0.borrow_mut().keys.extend(captured.into_iter().map(|it| (it.key.clone(), it)));
-        call.reply_ok();
-        Ok(())
-    })
+pub(crate) async fn watch(call: TaskCall) -> Result {
+    let (watches, owner) = (&call.client.watches, &call.client.owner);
+    let mut new: BTreeSet<&Vec<u8>> = call.arguments[1..].iter().collect();
+    new.retain(|key| !watches.has(key));
+    new.iter().try_for_each(|key| watches.reserve(key, owner))?;
+    let captured = capture(&call.handle, new.into_iter().cloned().collect()).await?;
+    watches.0.borrow_mut().keys.extend(captured.into_iter().map(|it| (it.key.clone(), it)));
+    call.reply_ok();
+    Ok(())
 }
 
 /// Captures the current state of the keys. Keys in memory are read on all cores in parallel, and
 /// the others one at a time, so that the request loads at most one value at once.
-async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> std::result::Result<Vec<Watch>, Error> {
+async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> Result<Vec<Watch>, Error> {
     let (mut watches, mut remaining) = (Vec::with_capacity(keys.len()), Vec::new());
     let mut by_core: BTreeMap<usize, Vec<Vec<u8>>> = BTreeMap::new();
     for key in keys {
         if handle.is_replicated() {
             remaining.push(key);
         } else {
-            by_core
-                .entry(handle.node().layout.core_of(handle.token_of(&key)))
-                .or_default()
-                .push(key);
+            let core = handle.node().layout.core_of(handle.token_of(&key));
+            by_core.entry(core).or_default().push(key);
         }
     }
     let mut pending_results = Vec::with_capacity(by_core.len());
@@ -159,8 +144,7 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> std::result::Result<Vec
         pending_results.push(handle.start_retry_on(core, find).await?);
     }
     for pending in pending_results {
-        let (captured, on_disk) =
-            handle.wait_for(pending).await.map_err(|_| Error::Interrupted)??;
+        let (captured, on_disk) = handle.wait_for(pending).await??;
         watches.extend(captured);
         remaining.extend(on_disk);
     }
@@ -175,7 +159,7 @@ async fn capture(handle: &Handle, keys: Vec<Vec<u8>>) -> std::result::Result<Vec
 /// Returns true if the command may be queued in a transaction.
 pub(crate) fn may_be_queued(command: &Command) -> bool {
     !matches!(command.name, "shutdown" | "save" | "sync" | "gridkv|snapshot")
-        && !matches!(command.run, Run::Subscribe { .. } | Run::With | Run::Once)
+        && !matches!(command.run, Run::Subscribe(_) | Run::Unsubscribe(_) | Run::With | Run::Once)
         // A transaction has one user, one protocol and one reply.
         && !matches!(command.name, "auth" | "hello" | "client|reply")
 }

@@ -1,6 +1,6 @@
-//! Multi-key commands: RENAME, RENAMENX, COPY, MSETNX and LCS.
+//! Multi-key commands: `RENAME`, `RENAMENX`, `COPY`, `MSETNX`, `MSETEX`, `BITOP` and `LCS`.
 //!
-//! On a standalone node the first four are atomic, regardless of which shards own their keys
+//! On a standalone node the writes are atomic, regardless of which shards own their keys
 //! ([`gridkv_core::transaction`]). In a cluster, each key is modified by a separate
 //! read-modify-write:
 //!
@@ -15,7 +15,6 @@
 //! `LCS` reads both values atomically on a standalone node, and one after the other in a cluster.
 
 use std::collections::BTreeSet;
-use std::pin::Pin;
 
 use gridkv_cluster::{Token, ValueType, Version};
 use gridkv_core::commands::bits::{Combined, Operation};
@@ -23,7 +22,6 @@ use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::multi_key::{
     Move, Moved, RENAME, RENAME_IF_ABSENT, parse_copy, reply_renamed, reply_renamed_if_absent,
 };
-use gridkv_core::commands::strings::len_integer;
 use gridkv_core::commands::table::command_of;
 use gridkv_core::commands::{integer, is_word};
 use gridkv_core::job::Access;
@@ -33,40 +31,32 @@ use gridkv_core::shard::{Condition, Expiry, SetOptions, SetOutcome, Shard, Versi
 use gridkv_core::shards::Shards;
 use gridkv_core::transaction::Transaction;
 
-use super::TaskCall;
 use super::reads::{get_any, type_of};
+use super::reply::ReplyExt as _;
+use super::{Result, TaskCall};
 use crate::api::handle::Handle;
 
-type Result<T = ()> = std::result::Result<T, Failure>;
-type Task = Pin<Box<dyn Future<Output = Result>>>;
-
 /// `RENAME key newkey`, in a cluster.
-pub(super) fn rename_in_steps(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let (source, target) = (&call.arguments[1], &call.arguments[2]);
-        let moved = move_in_steps(&call.handle, source, target, RENAME).await?;
-        reply_renamed(moved, &mut Reply::new(&mut call.out.borrow_mut(), call.protocol))
-    })
+pub(super) async fn rename_in_steps(call: TaskCall) -> Result {
+    let (source, target) = (&call.arguments[1], &call.arguments[2]);
+    let moved = move_in_steps(&call.handle, source, target, RENAME).await?;
+    reply_renamed(moved, &mut Reply::new(&mut call.out.borrow_mut(), call.protocol))
 }
 
 /// `RENAMENX key newkey`, in a cluster.
-pub(super) fn rename_if_absent_in_steps(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let (source, target) = (&call.arguments[1], &call.arguments[2]);
-        let moved = move_in_steps(&call.handle, source, target, RENAME_IF_ABSENT).await?;
-        reply_renamed_if_absent(moved, &mut Reply::new(&mut call.out.borrow_mut(), call.protocol))
-    })
+pub(super) async fn rename_if_absent_in_steps(call: TaskCall) -> Result {
+    let (source, target) = (&call.arguments[1], &call.arguments[2]);
+    let moved = move_in_steps(&call.handle, source, target, RENAME_IF_ABSENT).await?;
+    reply_renamed_if_absent(moved, &mut Reply::new(&mut call.out.borrow_mut(), call.protocol))
 }
 
 /// `COPY source destination [DB 0] [REPLACE]`, in a cluster.
-pub(super) fn copy_in_steps(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
-        let mode = parse_copy(&args)?;
-        let moved = move_in_steps(&call.handle, args[1], args[2], mode).await?;
-        call.reply(|reply| reply.integer(i64::from(moved == Moved::Done)));
-        Ok(())
-    })
+pub(super) async fn copy_in_steps(call: TaskCall) -> Result {
+    let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
+    let mode = parse_copy(&args)?;
+    let moved = move_in_steps(&call.handle, args[1], args[2], mode).await?;
+    call.reply(|reply| reply.integer(i64::from(moved == Moved::Done)));
+    Ok(())
 }
 
 /// Copies `source` to `target`, then deletes `source` if `mode` requires it and it is unchanged.
@@ -99,93 +89,84 @@ async fn move_in_steps(handle: &Handle, source: &[u8], target: &[u8], mode: Move
 }
 
 /// `MSETNX key value [key value ...]` in a cluster: one conditional write per key.
-pub(super) fn set_all_if_absent_in_steps(call: TaskCall) -> Task {
-    Box::pin(async move {
-        if call.arguments.len().is_multiple_of(2) {
-            return Err(Failure::Arity("msetnx".to_owned()));
-        }
-        let mut written: Vec<(&[u8], Version)> = Vec::new();
-        let mut outcome = Ok(true);
-        for pair in call.arguments[1..].chunks_exact(2) {
-            let own_version = written
-                .iter()
-                .find(|(own_version, _)| *own_version == pair[0])
-                .map(|(_, version)| *version);
-            // If a key occurs twice, the later value wins.
-            let condition = own_version.map_or(Condition::Absent, Condition::Version);
-            let options = SetOptions::default().with_condition(condition);
-            match call.handle.set_with(&pair[0], pair[1].clone(), options).await {
-                Ok(SetOutcome::Written(version)) => written.push((&pair[0], version)),
-                Ok(SetOutcome::ConditionFailed) => outcome = Ok(false),
-                Err(error) => outcome = Err(error),
-            }
-            if outcome != Ok(true) {
-                break;
-            }
+pub(super) async fn set_all_if_absent_in_steps(call: TaskCall) -> Result {
+    if call.arguments.len().is_multiple_of(2) {
+        return Err(Failure::Arity("msetnx".to_owned()));
+    }
+    let mut written: Vec<(&[u8], Version)> = Vec::new();
+    let mut outcome = Ok(true);
+    for pair in call.arguments[1..].chunks_exact(2) {
+        // If a key occurs twice, the later value wins.
+        let earlier = written.iter().find(|(key, _)| *key == pair[0]);
+        let condition = earlier.map_or(Condition::Absent, |it| Condition::Version(it.1));
+        let options = SetOptions::default().with_condition(condition);
+        match call.handle.set_with(&pair[0], pair[1].clone(), options).await {
+            Ok(SetOutcome::Written(version)) => written.push((&pair[0], version)),
+            Ok(SetOutcome::ConditionFailed) => outcome = Ok(false),
+            Err(error) => outcome = Err(error),
         }
         if outcome != Ok(true) {
-            for (key, version) in written {
-                call.handle.compare_and_delete(key, version).await?;
-            }
+            break;
         }
-        let is_set = outcome?;
-        call.reply(|reply| reply.integer(i64::from(is_set)));
-        Ok(())
-    })
+    }
+    if outcome != Ok(true) {
+        for (key, version) in written {
+            call.handle.compare_and_delete(key, version).await?;
+        }
+    }
+    let is_set = outcome?;
+    call.reply(|reply| reply.integer(i64::from(is_set)));
+    Ok(())
 }
 
 /// `BITOP` in a cluster: each source is read separately, and then the result is written.
-pub(super) fn combine_bits_in_steps(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
-        let operation = Operation::parse(&args)?;
-        let mut combined = Combined::default();
-        for (index, key) in args[3..].iter().enumerate() {
-            let value = call.handle.get(key).await?.unwrap_or_default();
-            combined.add(operation, index, &value);
-        }
-        let combined = combined.finish(operation);
-        if combined.is_empty() {
-            call.handle.delete(args[2]).await?;
-        } else {
-            call.handle.set(args[2], combined).await?;
-        }
-        call.reply(|reply| reply.integer(len_integer(combined.len())));
-        Ok(())
-    })
+pub(super) async fn combine_bits_in_steps(call: TaskCall) -> Result {
+    let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
+    let operation = Operation::parse(&args)?;
+    let mut combined = Combined::default();
+    for (index, key) in args[3..].iter().enumerate() {
+        let value = call.handle.get(key).await?.unwrap_or_default();
+        combined.add(operation, index, &value);
+    }
+    let combined = combined.finish(operation);
+    if combined.is_empty() {
+        call.handle.delete(args[2]).await?;
+    } else {
+        call.handle.set(args[2], combined).await?;
+    }
+    call.reply(|reply| reply.number(combined.len()));
+    Ok(())
 }
 
 /// `MSETEX` in a cluster: any existence condition is checked for all keys before the first is
 /// written.
-pub(super) fn set_all_in_steps(call: TaskCall) -> Task {
-    Box::pin(async move {
-        let mut found = Vec::new();
-        let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
-        let command = command_of(args[0], || None).expect("the command is in the table");
-        let mut keys = BTreeSet::new();
-        for key in command.keys_of(&args).into_iter().filter(|key| keys.insert(*key)) {
-            let record = get_any(&call.handle, key).await?;
-            found.push(KeyRecord { token: call.handle.token_of(key), key: key.to_vec(), record });
-        }
-        let token = found.first().map_or(Token::MIN, |found| found.token);
-        let mut transaction = Transaction::of(command, &args);
-        transaction.protocol = call.protocol;
-        let run = move |shards: &mut Shards| transaction.run_on_copies(shards.of(token), found);
-        let (reply, written) =
-            call.handle.on_shards(call.handle.node().layout.core_of(token), run).await??;
-        for Written { key, value, expires_at, .. } in written {
-            let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
-            match value {
-                Some(value) => {
-                    let options = SetOptions::default().with_expiry(expiry);
-                    call.handle.set_with(key, value, options).await?;
-                }
-                None => drop(call.handle.delete(key).await?),
+pub(super) async fn set_all_in_steps(call: TaskCall) -> Result {
+    let mut found = Vec::new();
+    let args: Vec<&[u8]> = call.arguments.iter().map(Vec::as_slice).collect();
+    let command = command_of(args[0], || None).expect("the command is in the table");
+    let mut keys = BTreeSet::new();
+    for key in command.keys_of(&args).into_iter().filter(|key| keys.insert(*key)) {
+        let record = get_any(&call.handle, key).await?;
+        found.push(KeyRecord { token: call.handle.token_of(key), key: key.to_vec(), record });
+    }
+    let token = found.first().map_or(Token::MIN, |found| found.token);
+    let mut transaction = Transaction::of(command, &args);
+    transaction.protocol = call.protocol;
+    let run = move |shards: &mut Shards| transaction.run_on_copies(shards.of(token), found);
+    let (reply, written) =
+        call.handle.on_shards(call.handle.node().layout.core_of(token), run).await??;
+    for Written { key, value, expires_at, .. } in written {
+        let expiry = expires_at.map_or(Expiry::Never, Expiry::At);
+        match value {
+            Some(value) => {
+                let options = SetOptions::default().with_expiry(expiry);
+                call.handle.set_with(key, value, options).await?;
             }
+            None => drop(call.handle.delete(key).await?),
         }
-        call.out.borrow_mut().extend_from_slice(&reply);
-        Ok(())
-    })
+    }
+    call.out.borrow_mut().extend_from_slice(&reply);
+    Ok(())
 }
 
 /// The arguments of `LCS` after its keys.
@@ -197,56 +178,55 @@ struct LcsOptions {
     match_len_min: usize,
 }
 
-/// An inclusive range in the first value, the matching range in the second, and their length.
-type Match = ((usize, usize), (usize, usize), usize);
+/// `len` equal bytes, at offset `start_a` in the first value and `start_b` in the second.
+#[derive(Debug, PartialEq, Eq)]
+struct Match {
+    start_a: usize,
+    start_b: usize,
+    len: usize,
+}
 
 /// `LCS key1 key2 [LEN] [IDX] [MINMATCHLEN n] [WITHMATCHLEN]`: the longest common subsequence.
-pub(super) fn longest_common_subsequence(call: TaskCall) -> Task {
+pub(super) async fn longest_common_subsequence(call: TaskCall) -> Result {
     /// Maximum number of 4-byte cells in the table, which stays allocated until the command
     /// completes.
     const CELL_COUNT_MAX: usize = 16 << 20;
-    Box::pin(async move {
-        let options = parse_lcs(&call.arguments[3..])?;
-        let [a, b] = read_both(&call).await?;
-        if (a.len() + 1).saturating_mul(b.len() + 1) > CELL_COUNT_MAX {
-            return Err(Failure::text(format!(
-                "ERR Insufficient memory, transient memory for LCS exceeds {} MiB",
-                (CELL_COUNT_MAX * size_of::<u32>()) >> 20
-            )));
-        }
-        let table = lcs_table(&a, &b).await;
-        let len = i64::from(*table.last().expect("the table is not empty"));
-        if options.wants_len {
-            call.reply(|reply| reply.integer(len));
-            return Ok(());
-        }
-        let (common, matches) = lcs_backtrack(&table, &a, &b);
-        if options.wants_matches {
-            call.reply(|reply| write_matches(reply, &options, &matches, len));
-        } else {
-            call.reply(|reply| reply.bulk(&common));
-        }
-        Ok(())
-    })
+    let options = parse_lcs(&call.arguments[3..])?;
+    let [a, b] = read_both(&call).await?;
+    if (a.len() + 1).saturating_mul(b.len() + 1) > CELL_COUNT_MAX {
+        return Err(Failure::text(format!(
+            "ERR Insufficient memory, transient memory for LCS exceeds {} MiB",
+            (CELL_COUNT_MAX * size_of::<u32>()) >> 20
+        )));
+    }
+    let table = lcs_table(&a, &b).await;
+    let len = i64::from(*table.last().expect("the table is not empty"));
+    if options.wants_len {
+        call.reply(|reply| reply.integer(len));
+        return Ok(());
+    }
+    let (common, matches) = lcs_backtrack(&table, &a, &b);
+    if options.wants_matches {
+        call.reply(|reply| write_matches(reply, &options, &matches, len));
+    } else {
+        call.reply(|reply| reply.bulk(&common));
+    }
+    Ok(())
 }
 
 /// Reads the values of the two keys. A missing key has an empty value.
 async fn read_both(call: &TaskCall) -> Result<[Vec<u8>; 2]> {
     let (a, b) = (&call.arguments[1], &call.arguments[2]);
-    if [type_of(&call.handle, a).await?, type_of(&call.handle, b).await?]
-        .contains(&Some(ValueType::Hash))
-    {
+    let handle = &call.handle;
+    if [type_of(handle, a).await?, type_of(handle, b).await?].contains(&Some(ValueType::Hash)) {
         return Err(Failure::text("ERR The specified keys must contain string values"));
     }
-    if call.handle.is_replicated() {
-        return Ok(
-            [call.handle.get(a).await?, call.handle.get(b).await?].map(Option::unwrap_or_default)
-        );
+    if handle.is_replicated() {
+        return Ok([handle.get(a).await?, handle.get(b).await?].map(Option::unwrap_or_default));
     }
     let mget =
         Transaction::of(command_of(b"mget", || None).expect("MGET is a command"), &[b"mget", a, b]);
-    let reply =
-        call.handle.transact(call.core, |core, on_end| core.begin_with(mget, on_end)).await?;
+    let reply = handle.transact(call.core, |core, on_end| core.begin_with(mget, on_end)).await?;
     let Ok(Some((Value::Array(mut values), _))) = parse_reply(&reply) else {
         return Err(Failure::text("ERR the values are too long to compare"));
     };
@@ -281,6 +261,7 @@ fn parse_lcs(args: &[Vec<u8>]) -> Result<LcsOptions> {
 /// Computes the LCS length of every pair of prefixes, row by row (Wagner and Fischer, "The
 /// string-to-string correction problem", 1974). Yields to other tasks periodically.
 async fn lcs_table(a: &[u8], b: &[u8]) -> Vec<u32> {
+    const CELLS_PER_YIELD: usize = 100_000;
     let width = b.len() + 1;
     let mut table = vec![0_u32; (a.len() + 1) * width];
     let mut cells_since_yield = 0;
@@ -290,7 +271,7 @@ async fn lcs_table(a: &[u8], b: &[u8]) -> Vec<u32> {
             row[j + 1] = if byte == other { above[j] + 1 } else { above[j + 1].max(row[j]) };
         }
         cells_since_yield += width;
-        if cells_since_yield > 100_000 {
+        if cells_since_yield > CELLS_PER_YIELD {
             cells_since_yield = 0;
             futures_lite::future::yield_now().await;
         }
@@ -307,16 +288,11 @@ fn lcs_backtrack(table: &[u32], a: &[u8], b: &[u8]) -> (Vec<u8>, Vec<Match>) {
     while i > 0 && j > 0 {
         if a[i - 1] == b[j - 1] {
             common.push(a[i - 1]);
-            match matches.last_mut() {
-                Some((in_a, in_b, len)) if in_a.0 == i && in_b.0 == j => {
-                    in_a.0 = i - 1;
-                    in_b.0 = j - 1;
-                    *len += 1;
-                }
-                _ => matches.push(((i - 1, i - 1), (j - 1, j - 1), 1)),
-            }
+            let adjacent = matches.pop_if(|last| (last.start_a, last.start_b) == (i, j));
             i -= 1;
             j -= 1;
+            let len = adjacent.map_or(0, |last| last.len) + 1;
+            matches.push(Match { start_a: i, start_b: j, len });
         } else if table[(i - 1) * width + j] > table[i * width + j - 1] {
             i -= 1;
         } else {
@@ -328,25 +304,22 @@ fn lcs_backtrack(table: &[u32], a: &[u8], b: &[u8]) -> (Vec<u8>, Vec<Match>) {
 }
 
 fn write_matches(reply: &mut Reply<'_>, options: &LcsOptions, matches: &[Match], len: i64) {
-    let index = |at: usize| i64::try_from(at).unwrap_or(i64::MAX);
-    let reported: Vec<&Match> =
-        matches.iter().filter(|(_, _, len)| *len >= options.match_len_min).collect();
+    let reported: Vec<_> = matches.iter().filter(|it| it.len >= options.match_len_min).collect();
     reply.map(2);
     reply.bulk(b"matches");
     reply.array(reported.len());
-    for (in_a, in_b, match_len) in reported {
+    for found in reported {
         reply.array(if options.wants_match_len { 3 } else { 2 });
-        for (first, last) in [in_a, in_b] {
+        for start in [found.start_a, found.start_b] {
             reply.array(2);
-            reply.integer(index(*first));
-            reply.integer(index(*last));
+            reply.number(start);
+            reply.number(start + found.len - 1);
         }
         if options.wants_match_len {
-            reply.integer(index(*match_len));
+            reply.number(found.len);
         }
     }
-    reply.bulk(b"len");
-    reply.integer(len);
+    reply.number_entry("len", len);
 }
 
 #[cfg(test)]
@@ -360,7 +333,8 @@ mod tests {
         assert_eq!(table.last(), Some(&6));
         let (common, matches) = lcs_backtrack(&table, a, b);
         assert_eq!(common, b"mytext");
-        assert_eq!(matches, [((4, 7), (5, 8), 4), ((2, 3), (0, 1), 2)]);
+        let matches: Vec<_> = matches.iter().map(|it| (it.start_a, it.start_b, it.len)).collect();
+        assert_eq!(matches, [(4, 5, 4), (2, 0, 2)]);
     }
 
     #[test]

@@ -25,6 +25,13 @@ use crate::server::state::ServerState;
 const CHANGE_COUNT_MAX: usize = 256;
 const TIME_MAX: Duration = Duration::from_micros(500);
 
+/// The part of a [`ChangeItem`] that subscribers need, copied out of the change log.
+enum KeyspaceEvent {
+    Changed { key: Vec<u8>, name: &'static [u8] },
+    Cleared,
+    Lagged,
+}
+
 impl Server {
     /// Passes pending changes to the fan-out as keyspace events, within the limits of one
     /// iteration.
@@ -35,25 +42,25 @@ impl Server {
         let started_at = Instant::now();
         for _ in (0..CHANGE_COUNT_MAX).take_while(|_| started_at.elapsed() < TIME_MAX) {
             let item = changes.find(|item| match item {
-                ChangeItem::Changed(it) => {
-                    let name: &[u8] = match (it.value, it.value_type) {
+                ChangeItem::Changed(change) => {
+                    let name: &[u8] = match (change.value, change.value_type) {
                         (None, _) => b"del",
                         (_, ValueType::Hash) => b"hset",
                         _ => b"set",
                     };
-                    Ok(Some((it.key.to_vec(), name)))
+                    KeyspaceEvent::Changed { key: change.key.to_vec(), name }
                 }
-                // Redis sends no notification for a flush either.
-                ChangeItem::Cleared(_) => Ok(None),
-                ChangeItem::Lagged(_) => Err(()),
+                ChangeItem::Cleared(_) => KeyspaceEvent::Cleared,
+                ChangeItem::Lagged(_) => KeyspaceEvent::Lagged,
             });
             match item {
                 None => return,
-                Some(Ok(None)) => {}
-                Some(Ok(Some((key, name)))) => {
+                // Redis sends no notification for a flush either.
+                Some(KeyspaceEvent::Cleared) => {}
+                Some(KeyspaceEvent::Changed { key, name }) => {
                     fanout.on_event(now, (&key, name), limits, &mut queues);
                 }
-                Some(Err(())) => return fanout.on_events_lost(&mut queues),
+                Some(KeyspaceEvent::Lagged) => return fanout.on_events_lost(&mut queues),
             }
         }
     }

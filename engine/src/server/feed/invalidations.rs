@@ -25,6 +25,8 @@ pub(crate) const PREFIX_COUNT_MAX: usize = 1_024;
 /// Maximum bytes of keys sent to all clients for one batch of changes. The remaining clients get an
 /// invalidation of all keys.
 const KEY_LIST_BYTES_MAX: usize = 16 << 20;
+/// Estimated encoding overhead of one key in an invalidation.
+const KEY_OVERHEAD_BYTES: usize = 8;
 
 /// The part of a client's tracking [`Options`] that its session needs for each request.
 #[derive(Debug)]
@@ -58,17 +60,18 @@ fn merge(previous: &Options, options: &mut Options) -> Result<(), Failure> {
     };
     if let Some(setting) = switched {
         return Err(Failure::text(format!(
-            "ERR You can't switch {setting} before disabling tracking for this client, and then re-enabling it with a different mode."
+            "ERR You can't switch {setting} before disabling tracking for this client, and then \
+             re-enabling it with a different mode."
         )));
     }
     for new in &options.prefixes {
         let overlaps =
             |old: &&Vec<u8>| *old != new && (old.starts_with(new) || new.starts_with(old));
         if let Some(old) = previous.prefixes.iter().find(overlaps) {
+            let (new, old) = (text(new), text(old));
             return Err(Failure::text(format!(
-                "ERR Prefix '{}' overlaps with an existing prefix '{}'. Prefixes for a single client must not overlap.",
-                text(new),
-                text(old)
+                "ERR Prefix '{new}' overlaps with an existing prefix '{old}'. Prefixes for a \
+                 single client must not overlap."
             )));
         }
     }
@@ -107,8 +110,9 @@ fn invalidate(
 impl Server {
     /// Registers a client as a redirect target. Returns true if it is on this core.
     pub(crate) fn find_target(&self, state: &mut ServerState, client: u64) -> bool {
-        let found = self.sessions().find(|session| session.client.id == client);
-        found.inspect(|session| _ = state.feed.targets.insert(client, session.connection)).is_some()
+        let Some(session) = self.sessions().find(|it| it.client.id == client) else { return false };
+        state.feed.targets.insert(client, session.connection);
+        true
     }
 
     /// Enables or updates tracking for a client, or disables it if `options` is `None`.
@@ -133,11 +137,10 @@ impl Server {
             )));
         }
         let mut share = state.owner(&client.user).share();
-        share.add(options.prefixes.iter().map(|it| 2 * (it.len() + ENTRY_BYTES)).sum()).map_err(
-            |holder| {
-                Failure::text(format!("ERR too many bytes are held for {holder} (input_limit)"))
-            },
-        )?;
+        let bytes = options.prefixes.iter().map(|it| 2 * (it.len() + ENTRY_BYTES)).sum();
+        share.add(bytes).map_err(|holder| {
+            Failure::text(format!("ERR too many bytes are held for {holder} (input_limit)"))
+        })?;
         let tracking = Tracking {
             mode: options.mode,
             // In a cluster, a write is applied in a later iteration, and also on other nodes.
@@ -172,11 +175,13 @@ impl Server {
         state.feed.trackers.invalidate(entries, |id, (options, connection), keys| {
             let Some(session) = serving_session(&mut self.sessions, *connection) else { return };
             let user = &session.client.user;
+            // A broadcast may name keys that the client has never read, and may not read.
             let unchecked = keys.filter(|_| options.mode == Mode::Broadcast && !user.is_free());
             let readable: Option<Vec<_>> =
                 unchecked.map(|all| all.iter().copied().filter(|key| user.may_read(key)).collect());
             let keys = readable.as_deref().or(keys);
-            let bytes = keys.unwrap_or_default().iter().map(|key| key.len() + 8).sum();
+            let bytes =
+                keys.unwrap_or_default().iter().map(|key| key.len() + KEY_OVERHEAD_BYTES).sum();
             let keys = keys.filter(|_| bytes <= budget);
             budget = budget.saturating_sub(bytes);
             match options.redirect {
@@ -185,11 +190,8 @@ impl Server {
                 Some(to) => {
                     let keys = keys.map(|keys| keys.iter().map(|key| key.to_vec()).collect());
                     let from = ClientAt { id, core: state.base.id };
-                    state
-                        .base
-                        .routing
-                        .router
-                        .redirect(to.core, Redirect::Keys { from, to: to.id, keys });
+                    let redirect = Redirect::Keys { from, to: to.id, keys };
+                    state.base.routing.router.redirect(to.core, redirect);
                 }
             }
         });
@@ -204,24 +206,15 @@ impl Server {
     ) {
         match redirect {
             Redirect::Keys { from, to, keys } => {
-                match state
-                    .feed
-                    .targets
-                    .get(&to)
-                    .and_then(|id| serving_session(&mut self.sessions, *id))
-                {
+                let target = state.feed.targets.get(&to).copied();
+                match target.and_then(|id| serving_session(&mut self.sessions, id)) {
                     Some(session) => invalidate(session, keys.as_deref(), true, notified),
-                    None => {
-                        state.base.routing.router.redirect(from.core, Redirect::Broken(from.id));
-                    }
+                    None => state.routing.router.redirect(from.core, Redirect::Broken(from.id)),
                 }
             }
             Redirect::Broken(client) => {
-                let Some((Options { redirect: Some(to), .. }, id)) =
-                    state.feed.trackers.get(client)
-                else {
-                    return;
-                };
+                let Some((options, id)) = state.feed.trackers.get(client) else { return };
+                let Some(to) = options.redirect else { return };
                 let Some(session) = serving_session(&mut self.sessions, *id) else { return };
                 session.client.tracking.iter_mut().for_each(|it| it.is_redirect_broken = true);
                 if session.client.protocol == Protocol::Resp3 {

@@ -80,10 +80,8 @@ impl Connections<ConnectionId> for Queues<'_> {
     }
 
     fn shared_backlogs(&mut self) -> Vec<(ConnectionId, SharedBacklog)> {
-        self.server
-            .sessions()
-            .filter_map(|it| Some((it.connection, it.shared_backlog()?)))
-            .collect()
+        let backlog = |session: &Session| Some((session.connection, session.shared_backlog()?));
+        self.server.sessions().filter_map(backlog).collect()
     }
 }
 
@@ -108,12 +106,10 @@ impl Server {
     ) -> &'b [u8] {
         let (reply, entries) = published::detach(bytes);
         if !entries.is_empty() {
-            let (session, mut detached_publisher) =
-                (self.session_mut(reply_slot.connection.into()), Publisher::default());
-            state.routing.router.publish_all(
-                session.map_or(&mut detached_publisher, |it| &mut it.publisher),
-                entries,
-            );
+            let mut detached = Publisher::default();
+            let session = self.session_mut(reply_slot.connection.into());
+            let publisher = session.map_or(&mut detached, |it| &mut it.publisher);
+            state.routing.router.publish_all(publisher, entries);
         }
         reply
     }
@@ -124,16 +120,12 @@ impl Server {
         let mut notified = Notified::default();
         if delivery.is_flushed || !delivery.changes.is_empty() {
             let changes = std::mem::take(&mut delivery.changes);
-            self.send_invalidations(
-                state,
-                Some(&changes[..]).filter(|_| !delivery.is_flushed),
-                &mut notified,
-            );
+            let entries = (!delivery.is_flushed).then_some(&changes[..]);
+            self.send_invalidations(state, entries, &mut notified);
         }
-        delivery
-            .redirects
-            .drain(..)
-            .for_each(|redirect| self.on_redirect(state, redirect, &mut notified));
+        for redirect in delivery.redirects.drain(..) {
+            self.on_redirect(state, redirect, &mut notified);
+        }
         state.feed.fanout.on_delivery(delivery);
         self.flush_notified(state, notified);
     }
@@ -144,11 +136,8 @@ impl Server {
         let (now, limits) = (state.instant(), limits(state));
         let was_backlogged = state.base.routing.router.is_backlogged();
         state.base.core.effort().renew();
-        state.feed.fanout.deliver(
-            now,
-            limits,
-            &mut self.queues(&mut state.base.counters, state.base.now, notified),
-        );
+        let mut queues = self.queues(&mut state.base.counters, state.base.now, notified);
+        state.feed.fanout.deliver(now, limits, &mut queues);
         if was_backlogged {
             state.base.node.ports.iter().for_each(|port| port.bell().ring());
         }

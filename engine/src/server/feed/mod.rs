@@ -103,11 +103,9 @@ impl Feed {
 
     /// Returns true if the client's user has permission for all of its subscriptions.
     pub(crate) fn permits_subscriptions(&self, client: &Client) -> bool {
-        client.user.has_all_permissions()
-            || self
-                .fanout
-                .subscriptions
-                .all(client.id, |kind, name| client.user.may_subscribe(kind, name))
+        let Client { id, user, .. } = client;
+        user.has_all_permissions()
+            || self.fanout.subscriptions.all(*id, |kind, name| user.may_subscribe(kind, name))
     }
 }
 
@@ -135,8 +133,8 @@ impl Notified {
 }
 
 impl Server {
-    /// Applies changes to users to all clients, disconnecting those whose user was removed, even if
-    /// they only listen. Called in every iteration.
+    /// Applies changes of the user table to all clients, including idle subscribers, and
+    /// disconnects those whose user was removed. Called in every iteration.
     pub(crate) fn refresh_users(&mut self, state: &mut ServerState) {
         let version = state.shared.users.version();
         if self.users_version == version {
@@ -152,7 +150,7 @@ impl Server {
             }
         }
         for id in disconnected {
-            let session = self.take(id).expect("the subscriber has a session");
+            let session = self.take(id).expect("the session was just listed");
             self.put_bounded(state, session, 0);
         }
     }

@@ -50,7 +50,6 @@ pub(crate) struct Client {
     pub(crate) last_command: &'static str,
     /// True if the connection must be closed once its replies are sent.
     pub(crate) wants_close: bool,
-    /// The consistency level of its commands.
     pub(crate) level: Level,
     /// The scope of its `SCAN`, `KEYS` and `DBSIZE` commands.
     pub(crate) scope: ScopeCell,

@@ -39,9 +39,8 @@ use smallvec::SmallVec;
 use self::reads::Reads;
 use self::run::Piecewise;
 use self::transaction::Steps;
-use super::secure::Seal;
-use crate::server::state::ServerState;
-use crate::server::state::Sizes;
+use crate::runtime::sockets::tls::Secure;
+use crate::server::state::{ServerState, Sizes};
 use crate::telemetry::requests::{HeldRequests, RequestStart};
 
 pub(crate) use self::client::{Client, ReplyMode};
@@ -67,6 +66,7 @@ const WINDOW_MAX: usize = 1_024;
 const WINDOW_BYTES: usize = 4 << 20;
 
 /// Requests that are parsed together, with their keys' tokens.
+#[derive(Default)]
 pub(crate) struct ParsedRequests {
     requests: Vec<Parsed>,
 }
@@ -74,7 +74,6 @@ pub(crate) struct ParsedRequests {
 /// A parsed request and its position in the input.
 struct Parsed {
     arguments: Arguments,
-    /// The start of the request in the input.
     start: usize,
     end: usize,
     command: Option<&'static Command>,
@@ -127,13 +126,12 @@ pub(crate) struct Session {
     pub(crate) client: Client,
     pub(super) connection: ConnectionId,
     pub(super) phase: Phase,
-    /// The TLS state, if the client uses TLS.
-    pub(super) seal: Option<Box<Seal>>,
+    pub(super) seal: Option<Box<Secure>>,
     pub(super) input: Vec<u8>,
     pub(super) input_ended: bool,
     /// True if reading is suspended until the buffered input has been served.
     pub(super) is_paused: bool,
-    /// Membership in the server's `queue`, `ready` and `stalled` lists.
+    /// Membership in the server's `flush_queue`, `ready` and `stalled` lists.
     pub(super) is_queued: bool,
     pub(super) is_ready: bool,
     pub(super) is_stalled: bool,
@@ -158,7 +156,7 @@ pub(crate) struct Session {
     pub(super) held_for: Option<DurablePoint>,
     parser: Parser,
     piecewise: Option<Box<Piecewise>>,
-    /// The remaining requests of a transaction, and a flag set while one is being served.
+    /// Requests to serve before further input, and a flag set while one of them is being served.
     steps: Option<Steps>,
     is_in_steps: bool,
     reads: Reads,
@@ -166,6 +164,7 @@ pub(crate) struct Session {
     barrier: Option<u64>,
     /// True if all replies must be complete before the next request starts.
     awaits_all: bool,
+    /// Maximum number of outstanding replies. Grows by one per reply, and shrinks for large ones.
     window: usize,
 }
 
@@ -173,7 +172,7 @@ impl Session {
     pub(super) fn new(
         client: Client,
         connection: ConnectionId,
-        seal: Option<Box<Seal>>,
+        seal: Option<Box<Secure>>,
         now: Instant,
     ) -> Self {
         Self {
@@ -259,7 +258,7 @@ impl Session {
             if let Some(piecewise) = &self.piecewise {
                 let (command, key) = piecewise.next(&input[consumed..]);
                 let token = state.core.shards.token_key().token(key);
-                if let Some(pause) = admission_pause(state, command, token) {
+                if let Some(pause) = state.admission_pause(command, token) {
                     return (consumed, pause);
                 }
                 let Some(len) = self.advance_piecewise(state, &input[consumed..]) else {
@@ -269,8 +268,7 @@ impl Session {
                 self.end_request();
                 continue;
             }
-            let mut batch =
-                std::mem::replace(&mut state.batch, ParsedRequests { requests: Vec::new() });
+            let mut batch = std::mem::take(&mut state.batch);
             let (count, parsed_to, stop) = self.parse(state, input, consumed, &mut batch);
             let served = self.execute(state, input, &mut batch.requests[..count]);
             state.batch = batch;
@@ -327,6 +325,7 @@ impl Session {
     }
 
     /// Parses requests from `consumed` on, hashes their keys, and prefetches their records.
+    /// Returns the number of requests, the offset after the last, and the reason for stopping.
     fn parse(
         &mut self,
         state: &ServerState,
@@ -372,10 +371,7 @@ impl Session {
                 Ok(Step::Empty { consumed: len }) => consumed += len,
                 Ok(Step::Incomplete { .. }) => {
                     let rest = &input[consumed..];
-                    break match self.oversized_key(rest) {
-                        Some(failure) => Stop::Failed(failure),
-                        None => Stop::Incomplete,
-                    };
+                    break self.oversized_key(rest).map_or(Stop::Incomplete, Stop::Failed);
                 }
                 Err(error) => break Stop::Failed(Failure::text(format!("ERR {error}"))),
             }
@@ -433,7 +429,7 @@ impl Session {
                 return Some((parsed.start, Some(Pause::Yield)));
             }
             if let Some(command) = parsed.command
-                && let Some(pause) = admission_pause(state, command, parsed.token)
+                && let Some(pause) = state.admission_pause(command, parsed.token)
             {
                 return Some((parsed.start, Some(pause)));
             }
@@ -526,7 +522,7 @@ impl Session {
         if matches!(self.reads, Reads::Declined) {
             self.reads = Reads::None;
         }
-        // To the client, all steps are one request.
+        // To the client, all replayed requests are one request.
         if self.is_in_steps || self.steps.is_some() {
             return;
         }
@@ -592,9 +588,8 @@ impl Session {
             Some(user) if user.is_on => {
                 self.client.user = user;
                 if !state.feed.permits_subscriptions(&self.client) {
-                    self.fail_connection(&Failure::text(
-                        "NOPERM the user no longer has access to a channel",
-                    ));
+                    let message = "NOPERM the user no longer has access to a channel";
+                    self.fail_connection(&Failure::text(message));
                 }
             }
             _ if !self.client.is_authenticated => {}
@@ -606,6 +601,14 @@ impl Session {
 
     fn is_mute(&self) -> bool {
         matches!(self.client.reply_mode, ReplyMode::Off | ReplyMode::Skip)
+    }
+
+    /// Writes a reply, unless `CLIENT REPLY` suppresses it.
+    #[inline]
+    fn reply(&mut self, write: impl FnOnce(&mut Reply<'_>)) {
+        if !self.is_mute() {
+            write(&mut Reply::new(self.replies.buffer(), self.client.protocol));
+        }
     }
 
     /// Stops starting new requests. A multi-step request in progress completes first.
@@ -660,28 +663,6 @@ impl Session {
             size_of::<Self>() + self.input.capacity() + self.deferred.private_bytes() + steps_bytes;
         session_bytes + self.replies.memory_bytes() + self.sending_bytes
     }
-}
-
-/// Returns the reason why a command on a key cannot start yet. Commands without keys are not held
-/// back by load, so a core with a slow disk or neighbour still reports its state.
-#[inline]
-fn admission_pause(state: &ServerState, command: &Command, token: Token) -> Option<Pause> {
-    if let Some(paused) = state.paused
-        && paused.delays(command)
-    {
-        return Some(Pause::Blocked);
-    }
-    if command.keys.first == 0 {
-        return None;
-    }
-    if state.is_full() {
-        return Some(Pause::Full);
-    }
-    if command.is_barrier() || state.core.shards.layout().core_count == 1 {
-        return None;
-    }
-    let core = state.core.shards.core_of(token);
-    if state.core.has_capacity_for(core) { None } else { Some(Pause::Blocked) }
 }
 
 /// The reason why parsing a batch stopped.

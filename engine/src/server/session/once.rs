@@ -30,7 +30,7 @@ impl Session {
             };
             let mut request: Words<'_> = request.into();
             (request[0], request[1]) = (b"EVAL", &script);
-            Transaction::of(command_of(b"eval", || None).expect("it is in the table"), &request)
+            Transaction::of(command_of(b"eval", || None).expect("EVAL is a command"), &request)
         } else {
             if inner.is_script() {
                 state.scripts.add(&state.shared.scripts, request[1]);
@@ -70,7 +70,7 @@ impl Session {
     /// Runs a single-key transaction that is encoded as a command on that key. Later requests wait
     /// for its reply.
     fn run_key_transaction(&mut self, state: &mut ServerState, args: &[&[u8]]) {
-        let command = command_of(args[0], || Some(args[1])).expect("it is in the table");
+        let command = command_of(args[0], || Some(args[1])).expect("the command is in the table");
         let header = self.header(command, state.core.shards.token_key().token(args[2]));
         let reply_slot = self.reply_slot(self.replies.next_sequence());
         let out = self.replies.buffer();

@@ -81,13 +81,12 @@ impl Session {
             return false;
         }
         let limit = state.settings.output_limit.min(state.settings.waiting_limit);
-        let (bytes_max, protocol) = (VALUE_BYTES_MAX.min(limit / 2), self.client.protocol);
+        let bytes_max = VALUE_BYTES_MAX.min(limit / 2);
+        let protocol = self.client.protocol;
         let out = self.replies.buffer();
         let reply_start = out.len();
-        match state
-            .core
-            .attempt_atomic(AtomicRequest { command, words, protocol, permissions: None }, out)
-        {
+        let request = AtomicRequest { command, words, protocol, permissions: None };
+        match state.core.attempt_atomic(request, out) {
             Some(_) if out.len() - reply_start > bytes_max => {
                 out.truncate(reply_start);
                 return false;
@@ -95,7 +94,8 @@ impl Session {
             Some(Done { hold, .. }) => self.end_local(state, reply_start, ReplyPart::Reply, hold),
             None => {
                 let mut reads = Box::new(Transaction::of(command, words));
-                (reads.protocol, reads.declined_above) = (protocol, Some(bytes_max));
+                reads.protocol = protocol;
+                reads.declined_above = Some(bytes_max);
                 self.reads = Reads::Collected(reads, self.wait(state, Gather::One, 1, &words[1..]));
                 if self.is_in_steps {
                     self.send_reads(state);

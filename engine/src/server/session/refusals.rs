@@ -1,15 +1,41 @@
-//! Error replies for requests that are rejected before they run.
+//! Admission control: delays or rejects requests before they run.
 
+use gridkv_cluster::Token;
 use gridkv_core::acl::denied::Denied;
 use gridkv_core::commands::absent::family_of;
 use gridkv_core::commands::failure::Failure;
 use gridkv_core::commands::{Command, Flag, Run, text};
-use gridkv_core::resp::Reply;
 
 use super::{
-    ARGUMENT_COUNT_MAX, ATOMIC_ARGUMENT_COUNT_MAX, HASH_ARGUMENT_COUNT_MAX, Session, subscribing,
+    ARGUMENT_COUNT_MAX, ATOMIC_ARGUMENT_COUNT_MAX, HASH_ARGUMENT_COUNT_MAX, Pause, Session,
+    subscribing,
 };
 use crate::server::state::ServerState;
+
+/// How much of an unknown command's name, and of its arguments, is quoted. The same as in Redis.
+const PREVIEW_BYTES_MAX: usize = 128;
+
+impl ServerState {
+    /// Returns the reason why a command on a key cannot start yet. Commands without keys are not
+    /// held back by load, so a core with a slow disk or neighbour still reports its state.
+    #[inline]
+    pub(super) fn admission_pause(&self, command: &Command, token: Token) -> Option<Pause> {
+        if self.paused.is_some_and(|pause| pause.delays(command)) {
+            return Some(Pause::Blocked);
+        }
+        if command.keys.first == 0 {
+            return None;
+        }
+        if self.is_full() {
+            return Some(Pause::Full);
+        }
+        if command.is_barrier() || self.core.shards.layout().core_count == 1 {
+            return None;
+        }
+        let core = self.core.shards.core_of(token);
+        if self.core.has_capacity_for(core) { None } else { Some(Pause::Blocked) }
+    }
+}
 
 impl Session {
     /// Returns the error for a request that this client may not send, independent of its user's
@@ -38,7 +64,6 @@ impl Session {
         is_disallowed.then(|| subscribing::subscribed_mode_error(command))
     }
 
-    /// Replies to a request for an unknown command.
     pub(super) fn refuse_unknown(&mut self, state: &mut ServerState, arguments: &[&[u8]]) {
         if is_http(arguments[0]) {
             // Close the connection: the following lines may be commands chosen by a web page
@@ -63,13 +88,9 @@ impl Session {
         denied: Denied,
         context: &'static str,
     ) {
-        state.shared.users.refusals.note(
-            denied,
-            context,
-            Some(&*self.client.user),
-            self.client.address.to_redis_format(),
-            state.now,
-        );
+        let address = self.client.address.to_redis_format();
+        let user = Some(&*self.client.user);
+        state.shared.users.refusals.note(denied, context, user, address, state.now);
     }
 
     /// Replies with an error, and marks an open transaction as aborted.
@@ -78,9 +99,7 @@ impl Session {
         if let Some(multi) = &mut self.client.multi {
             multi.is_broken = true;
         }
-        if !self.is_mute() {
-            Reply::new(self.replies.buffer(), self.client.protocol).error(failure);
-        }
+        self.reply(|reply| reply.error(failure));
     }
 }
 
@@ -104,18 +123,19 @@ fn is_http(name: &[u8]) -> bool {
 
 /// Builds the Redis error for an unknown command.
 fn unknown_command(arguments: &[&[u8]]) -> Failure {
-    let name = text(&arguments[0][..arguments[0].len().min(128)]);
+    let name = text(&arguments[0][..arguments[0].len().min(PREVIEW_BYTES_MAX)]);
     if let Some(family) = family_of(&name) {
         return Failure::text(format!(
-            "ERR unknown command '{name}': GridKV supports strings and hashes, but no {family} (see engine/docs/clients.md)"
+            "ERR unknown command '{name}': GridKV supports strings and hashes, but no {family} \
+             (see engine/docs/clients.md)"
         ));
     }
     let mut preview = String::new();
     for argument in &arguments[1..] {
-        if preview.len() >= 128 {
+        if preview.len() >= PREVIEW_BYTES_MAX {
             break;
         }
-        let spare_bytes = 128 - preview.len();
+        let spare_bytes = PREVIEW_BYTES_MAX - preview.len();
         preview.push_str(&format!("'{}' ", text(&argument[..argument.len().min(spare_bytes)])));
     }
     Failure::text(format!("ERR unknown command '{name}', with args beginning with: {preview}"))

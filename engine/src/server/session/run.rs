@@ -28,6 +28,8 @@ const TIMED_REQUEST_BYTES: usize = 64 << 10;
 /// Amount by which each failed authentication increases the reply delay for the next one on the
 /// same connection.
 const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(100);
+/// The delay stops growing after this many failures.
+const WRONG_PASSWORD_COUNT_MAX: u32 = 20;
 
 /// A command with very many or very large keys that runs incrementally. The request stays at the
 /// front of its connection's input until the command completes.
@@ -38,6 +40,7 @@ pub(super) struct Piecewise {
     pub(super) len: usize,
     /// The index of the next argument.
     next: usize,
+    /// The reply that all keys share, or `None` if each key has its own.
     sequence: Option<u64>,
 }
 
@@ -91,10 +94,10 @@ impl Session {
             Run::Exec => self.exec(state),
             Run::With => self.run_with(state, arguments),
             Run::Once => self.run_once(state, arguments),
-            Run::Subscribe { begins: true, kind } => {
+            Run::Subscribe(kind) => {
                 self.subscribe(state, command, kind, arguments);
             }
-            Run::Subscribe { begins: false, kind } => {
+            Run::Unsubscribe(kind) => {
                 self.unsubscribe(state, command, kind, arguments);
             }
             Run::Publish(kind) => self.publish(state, kind, arguments),
@@ -112,8 +115,8 @@ impl Session {
         part_count: u32,
         args: &[&[u8]],
     ) -> ReplySlot {
-        let (protocol, request_start) =
-            (self.client.protocol, state.recorder.requests.defer_reply(args));
+        let protocol = self.client.protocol;
+        let request_start = state.recorder.requests.defer_reply(args);
         let sequence =
             self.replies.wait(gather, protocol, part_count, self.is_mute(), request_start);
         self.reply_slot(sequence)
@@ -181,7 +184,8 @@ impl Session {
 
     /// Replies to a failed authentication, with a delay that grows with each failure.
     fn refuse_later(&mut self, state: &mut ServerState, failure: &Failure) {
-        let delay = WRONG_PASSWORD_DELAY * self.client.wrong_password_count.min(20);
+        let delay =
+            WRONG_PASSWORD_DELAY * self.client.wrong_password_count.min(WRONG_PASSWORD_COUNT_MAX);
         self.client.wrong_password_count += 1;
         let protocol = self.client.protocol;
         let reply_slot = self.wait_with_barrier(state, &[]);
@@ -231,10 +235,7 @@ impl Session {
         }
         state.counters.forwarded += u64::from(!state.core.shards.owns(header.token));
         let reserved = self.wait(state, header.command.gather_of(arguments), 1, arguments);
-        assert_eq!(
-            reserved, reply_slot,
-            "a deferred reply uses the slot that was passed to the core"
-        );
+        assert_eq!(reserved, reply_slot, "a deferred reply uses the slot passed to the core");
         if header.command.may_outgrow_values(arguments) {
             self.barrier = Some(reserved.sequence);
         }
@@ -248,14 +249,13 @@ impl Session {
         arguments: &[&[u8]],
         sequence: u64,
     ) {
-        let (reply_to, mut out) = (ReplyTo::Client(self.reply_slot(sequence)), Vec::new());
+        let reply_to = ReplyTo::Client(self.reply_slot(sequence));
+        let mut out = Vec::new();
         match state.core.run(header, arguments, reply_to, &mut out) {
             None => state.counters.forwarded += u64::from(!state.core.shards.owns(header.token)),
             Some(Done { result, hold: None }) => {
-                if let Some((request_start, reply_bytes)) =
-                    self.replies.deliver(sequence, result, &out)
-                {
-                    state.complete(request_start, reply_bytes, &self.client);
+                if let Some((start, reply_bytes)) = self.replies.deliver(sequence, result, &out) {
+                    state.complete(start, reply_bytes, &self.client);
                 }
             }
             Some(done) => state.core.reply_when_durable(reply_to, &done, &out),
@@ -300,7 +300,6 @@ impl Session {
         {
             return;
         }
-        let protocol = self.client.protocol;
         let key_count = command.key_indexes(arguments.len()).count();
         if matches!(each, Each::Set) && arguments.len().is_multiple_of(2) {
             return self.refuse(state, &Failure::Arity(command.name.to_owned()));
@@ -311,9 +310,7 @@ impl Session {
                 return self.refuse(state, &Error::NotApplied { why: Why::NoCluster }.into());
             }
             Each::Values => {
-                if !self.is_mute() {
-                    Reply::new(self.replies.buffer(), protocol).array(key_count);
-                }
+                self.reply(|reply| reply.array(key_count));
                 None
             }
             Each::Count(_) | Each::Set => {
@@ -329,6 +326,7 @@ impl Session {
                 return;
             }
         }
+        // `execute` fills these in from the parsed request.
         let (request, len) = (Arguments::new(), 0);
         self.piecewise = Some(Box::new(Piecewise { command, request, len, next, sequence }));
     }

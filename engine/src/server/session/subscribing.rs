@@ -22,7 +22,7 @@ use crate::server::state::ServerState;
 
 /// Returns whether a RESP2 client in subscribed mode may send this command.
 pub(super) fn is_allowed_when_subscribed(command: &Command) -> bool {
-    matches!(command.run, Run::Subscribe { .. })
+    matches!(command.run, Run::Subscribe(_) | Run::Unsubscribe(_))
         || matches!(command.name, "ping" | "quit" | "reset")
 }
 
@@ -30,7 +30,8 @@ pub(super) fn is_allowed_when_subscribed(command: &Command) -> bool {
 #[cold]
 pub(super) fn subscribed_mode_error(command: &Command) -> Failure {
     Failure::text(format!(
-        "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
+        "ERR Can't execute '{}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are \
+         allowed in this context",
         command.name
     ))
 }
@@ -55,8 +56,8 @@ impl Session {
         // know of the subscriptions.
         if state.node.pubsub.has_unconfirmed() {
             let reply_slot = self.wait(state, Gather::One, 1, words);
-            state.when_confirmed(Box::new(move |runtime: &mut ServerCore| {
-                runtime.server.deliver_pieces(&mut runtime.state, reply_slot, Vec::new());
+            state.when_confirmed(Box::new(move |host: &mut ServerCore| {
+                host.server.deliver_pieces(&mut host.state, reply_slot, Vec::new());
             }));
         }
         self.replies.buffer().extend(replies);
@@ -108,11 +109,8 @@ impl Session {
             Some(name) => reply.bulk(name),
             None => reply.null(),
         }
-        reply.integer(len_integer(if kind == TopicKind::Shard {
-            shard_channels
-        } else {
-            channels + patterns
-        }));
+        let count = if kind == TopicKind::Shard { shard_channels } else { channels + patterns };
+        reply.integer(len_integer(count));
     }
 
     /// `PUBLISH channel message`, `SPUBLISH channel message`
@@ -121,9 +119,7 @@ impl Session {
             return self.refuse(state, &failure);
         }
         let count = state.routing.router.publish(&mut self.publisher, kind, words[1], words[2]);
-        if !self.is_mute() {
-            Reply::new(self.replies.buffer(), self.client.protocol).integer(len_integer(count));
-        }
+        self.reply(|reply| reply.integer(len_integer(count)));
     }
 
     /// Returns the buffer for one push message. The message is deferred if it would otherwise land
@@ -183,8 +179,7 @@ impl Session {
     ) {
         let (command, id) = (header.command, self.client.id);
         let tracking = self.client.tracking.as_ref().expect("the client has tracking enabled");
-        // The individual steps of a transaction do not know the caching mode requested for the
-        // transaction as a whole.
+        // The caching mode requested for a transaction is unknown while its requests are replayed.
         let mut is_cached = match tracking.mode {
             Mode::Broadcast => false,
             Mode::Reads => true,
@@ -199,14 +194,15 @@ impl Session {
         };
         match self.client.multi.as_ref().map(|multi| &multi.transaction) {
             None if matches!(command.run, Run::Once) => {
-                self.parse_once(words)
-                    .into_iter()
-                    .for_each(|(_, inner, words)| track_reads(inner, words));
+                if let Ok((_, inner, inner_args)) = self.parse_once(words) {
+                    track_reads(inner, inner_args);
+                }
             }
             None => track_reads(command, words),
             Some(queued) if matches!(command.run, Run::Exec) => {
-                (0..queued.request_count())
-                    .for_each(|at| track_reads(queued.command(at), &queued.words(at)));
+                for index in 0..queued.request_count() {
+                    track_reads(queued.command(index), &queued.words(index));
+                }
             }
             Some(_) => {}
         }

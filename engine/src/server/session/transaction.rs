@@ -27,29 +27,30 @@ use crate::server::state::ServerState;
 /// CPU time budget for the slow keyless requests of one transaction. One `COMMAND` takes a
 /// millisecond.
 const KEYLESS_TIME_MAX: Duration = Duration::from_millis(30);
+/// Memory charged for a queued request in addition to its arguments.
+const REQUEST_OVERHEAD_BYTES: usize = 64;
 
-/// The requests of a transaction that runs in steps. Each request starts when the previous one has
-/// been answered.
+/// Requests that are fed back to the parser, such as those of a non-atomic transaction. Each starts
+/// when the previous one has been answered.
 pub(super) struct Steps {
     /// The requests, encoded as a client would send them.
     pub(super) bytes: Vec<u8>,
     pub(super) at: usize,
-    /// The consistency level of the requests.
     pub(super) level: Level,
     /// Accounts for the memory of the requests.
-    _weight: ChargeGuard,
+    _charge: ChargeGuard,
 }
 
 impl Steps {
     pub(super) fn new(state: &ServerState, bytes: Vec<u8>, level: Level) -> Self {
-        let weight = state.client_memory.all.charge(bytes.len());
-        Self { bytes, at: 0, level, _weight: weight }
+        let charge = state.client_memory.all.charge(bytes.len());
+        Self { bytes, at: 0, level, _charge: charge }
     }
 }
 
 impl Session {
     /// Queues a request in the open transaction, or starts it. A script digest is replaced by the
-    /// script. `named` is the command that the client originally sent.
+    /// script. `original` is the command that the client sent.
     pub(super) fn admit(
         &mut self,
         state: &mut ServerState,
@@ -60,23 +61,16 @@ impl Session {
     ) {
         let command = header.command;
         if matches!(command.run, Run::Digest) {
-            return match state.scripts.find(&state.shared.scripts, words[1]) {
-                Ok(script) => {
-                    let name: &[u8] =
-                        if command.has(Flag::ReadOnly) { b"EVAL_RO" } else { b"EVAL" };
-                    let eval = command_of(name, || None).expect("the command is in the table");
-                    let mut words: Words<'_> = words.into();
-                    (words[0], words[1]) = (name, &script);
-                    self.admit(
-                        state,
-                        RequestHeader { command: eval, ..header },
-                        named,
-                        &words,
-                        request_bytes,
-                    );
-                }
-                Err(failure) => self.refuse(state, &failure),
+            let script = match state.scripts.find(&state.shared.scripts, words[1]) {
+                Ok(script) => script,
+                Err(failure) => return self.refuse(state, &failure),
             };
+            let name: &[u8] = if command.has(Flag::ReadOnly) { b"EVAL_RO" } else { b"EVAL" };
+            let eval = command_of(name, || None).expect("the command is in the table");
+            let mut words: Words<'_> = words.into();
+            (words[0], words[1]) = (name, &script);
+            let header = RequestHeader { command: eval, ..header };
+            return self.admit(state, header, named, &words, request_bytes);
         }
         // A script that was invoked by its digest is already cached.
         if command.is_script() && !matches!(named.run, Run::Digest) {
@@ -97,8 +91,8 @@ impl Session {
         };
         let command = command_of(words[3], || words.get(4).copied());
         if command.is_some_and(|it| is_run_within(it) || matches!(it.run, Run::With)) {
-            return self
-                .refuse(state, &Failure::text("ERR this command cannot be used with GRIDKV WITH"));
+            let text = "ERR this command cannot be used with GRIDKV WITH";
+            return self.refuse(state, &Failure::text(text));
         }
         let mut bytes = Vec::new();
         encode_command(&mut bytes, &words[3..]);
@@ -115,11 +109,7 @@ impl Session {
     ) {
         if command.name == "watch" {
             // This error does not abort the transaction.
-            if !self.is_mute() {
-                Reply::new(self.replies.buffer(), self.client.protocol)
-                    .error("ERR WATCH inside MULTI is not allowed");
-            }
-            return;
+            return self.reply(|reply| reply.error("ERR WATCH inside MULTI is not allowed"));
         }
         if !may_be_queued(command) {
             let text = "ERR Command not allowed inside a transaction";
@@ -131,10 +121,10 @@ impl Session {
             state.scripts.add(&state.shared.scripts, words[2]);
         }
         let multi = self.client.multi.as_mut().expect("the client is in MULTI");
-        let bytes = words.iter().map(|word| word.len() + size_of::<usize>()).sum::<usize>() + 64;
+        let bytes: usize = words.iter().map(|arg| arg.len() + size_of::<usize>()).sum();
         if !multi.is_broken {
             multi.key_count += command.keys_of(words).len().max(1);
-            let refusal = match multi.share.add(bytes) {
+            let refusal = match multi.share.add(bytes + REQUEST_OVERHEAD_BYTES) {
                 Err(holder) => Some(format!(
                     "ERR too many bytes are queued for EXEC for {holder} (input_limit)"
                 )),
@@ -149,9 +139,7 @@ impl Session {
             }
             multi.transaction.push(command, named, words);
         }
-        if !self.is_mute() {
-            Reply::new(self.replies.buffer(), self.client.protocol).simple("QUEUED");
-        }
+        self.reply(|reply| reply.simple("QUEUED"));
     }
 
     /// `EXEC`
@@ -169,7 +157,8 @@ impl Session {
             (0..multi.transaction.request_count()).map(|it| multi.transaction.command(it));
         let changes_node = |it: &Command| it.has(Flag::Admin) || it.name == "script|flush";
         if !multi.transaction.watches.is_empty() && commands.any(changes_node) {
-            let text = "EXECABORT Transaction discarded because of: ERR WATCH cannot be used with administrative commands";
+            let text = "EXECABORT Transaction discarded because of: ERR WATCH cannot be used with \
+                        administrative commands";
             return self.refuse(state, &Failure::text(text));
         }
         if !self.client.user.has_all_permissions() {
@@ -181,11 +170,9 @@ impl Session {
     /// Rejects the queued requests for which the client's user has since lost permission.
     fn recheck_permissions(&self, state: &ServerState, transaction: &mut Transaction) {
         for index in 0..transaction.request_count() {
-            let Err(denied) =
-                self.client.user.check(transaction.named(index), &transaction.words(index))
-            else {
-                continue;
-            };
+            let result =
+                self.client.user.check(transaction.named(index), &transaction.words(index));
+            let Err(denied) = result else { continue };
             let mut refusal = Vec::new();
             Reply::new(&mut refusal, self.client.protocol).error(denied.failure_at_exec());
             self.record_refusal(state, denied, "multi");
@@ -218,7 +205,8 @@ impl Session {
             return self.end_local(state, reply_start, ReplyPart::Reply, hold);
         }
         let mut transaction = Transaction::of(command, words);
-        (transaction.permissions, transaction.protocol) = (permissions, protocol);
+        transaction.permissions = permissions;
+        transaction.protocol = protocol;
         let reply_slot = self.wait_with_barrier(state, &[]);
         state.core.begin(transaction, reply_slot);
     }
@@ -229,12 +217,11 @@ impl Session {
         if self.client.user.has_all_permissions() { None } else { Some(self.client.user.clone()) }
     }
 
-    /// Runs a transaction atomically, or in steps if that is not possible.
+    /// Runs a transaction atomically, or request by request if that is not possible.
     fn run_transaction(&mut self, state: &mut ServerState, mut transaction: Transaction) {
         // Any node can answer a request without keys.
-        if (state.is_replicated() && transaction.keys().next().is_some())
-            || !transaction.is_atomic()
-        {
+        let needs_replicas = state.is_replicated() && transaction.keys().next().is_some();
+        if needs_replicas || !transaction.is_atomic() {
             return self.run_non_atomic(state, transaction);
         }
         transaction.permissions = self.permissions();
@@ -293,17 +280,15 @@ impl Session {
             return self.run_handler(state, transaction.command(0), &transaction.words(0));
         }
         let refusal = if !transaction.watches.is_empty() && !transaction.is_atomic() {
-            "WATCH cannot be used in a transaction with multi-step commands, such as DBSIZE, KEYS, SCAN or INFO"
+            "WATCH cannot be used in a transaction with multi-step commands, such as DBSIZE, KEYS, \
+             SCAN or INFO"
         } else if !transaction.watches.is_empty() {
             "in a cluster, WATCH requires a transaction that uses only the one watched key"
         } else if state.settings.cluster.is_multi_strict {
             "a multi-key transaction is not isolated in a cluster, so --multi strict rejects it"
         } else {
             state.counters.unisolated += 1;
-            if !self.is_mute() {
-                Reply::new(self.replies.buffer(), self.client.protocol)
-                    .array(transaction.request_count());
-            }
+            self.reply(|reply| reply.array(transaction.request_count()));
             self.steps = Some(Steps::new(state, transaction.encode(), self.client.level));
             return;
         };

@@ -10,7 +10,7 @@ mod fuzz;
 mod refusals;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{File, OpenOptions, Permissions as FilePermissions};
+use std::fs::{OpenOptions, Permissions};
 use std::io::Write as _;
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ use gridkv_core::commands::text;
 
 pub(crate) use self::refusals::Refusals;
 
-// The user table, shared by all cores.
+/// The user table, shared by all cores. Errors are messages for the client or the operator.
 #[derive(Debug)]
 pub(crate) struct Users {
     users: RwLock<BTreeMap<String, Arc<User>>>,
@@ -54,10 +54,6 @@ fn warn_of_foreign_rules<'u>(users: impl Iterator<Item = &'u User>) {
 
 impl Users {
     /// Loads the users from `file`, if given, and sets up the default user with `password`.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message if the file cannot be read or is invalid.
     pub(crate) fn new(password: &str, file: Option<&Path>) -> Result<Self, String> {
         let password = configured_digest(password);
         let users = match file {
@@ -101,10 +97,6 @@ impl Users {
     }
 
     /// Creates or modifies a user. Either all rules are applied or none.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message if the name or a rule is invalid.
     pub(crate) fn set(&self, name: &str, rules: &[&str]) -> Result<(), String> {
         if name.is_empty() || has_blanks(name) {
             return Err("Usernames can't contain spaces or null characters".to_owned());
@@ -142,10 +134,6 @@ impl Users {
 
     /// Reloads the ACL file atomically. The resulting users are the same as after a restart with
     /// this file and the currently configured password.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message if no file is configured, or if it cannot be read or is invalid.
     pub(crate) fn load(&self) -> Result<(), String> {
         // Hold the lock until the users are replaced, so that a concurrent password change is not
         // lost.
@@ -157,27 +145,24 @@ impl Users {
     }
 
     /// Writes all users to the ACL file.
-    ///
-    /// # Errors
-    ///
-    /// Returns a message if no file is configured or it cannot be written.
     pub(crate) fn save(&self) -> Result<(), String> {
         let file = self.file()?;
         let lines =
             self.all().into_iter().map(|user| format!("user {} {}\n", user.name, user.describe()));
-        let (lines, new) = (lines.collect::<String>(), file.with_extension("new"));
+        let text: String = lines.collect();
+        let temporary = file.with_extension("new");
         // Write and rename, so that a concurrent reader sees either the complete old file or the
         // complete new one.
         let write = || {
             // Keep the permissions of the old file, because it contains password digests.
             let mode = std::fs::metadata(file).map_or(0o600, |old| old.permissions().mode());
-            let options =
-                OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new);
-            let mut written: File = options?;
-            written.set_permissions(FilePermissions::from_mode(mode))?;
-            written.write_all(lines.as_bytes())?;
-            written.sync_all()?;
-            std::fs::rename(&new, file)
+            let mut options = OpenOptions::new();
+            options.write(true).create(true).truncate(true).mode(0o600);
+            let mut output = options.open(&temporary)?;
+            output.set_permissions(Permissions::from_mode(mode))?;
+            output.write_all(text.as_bytes())?;
+            output.sync_all()?;
+            std::fs::rename(&temporary, file)
         };
         write().map_err(|error| format!("cannot write {}: {error}", file.display()))
     }
@@ -216,13 +201,11 @@ fn read(
         }
     }
     warn_of_foreign_rules(users.values());
-    if users.contains_key(DEFAULT) {
-        if password.is_some() {
-            let file = file.display();
-            tracing::warn!(%file, "the ACL file defines the default user: `password` is ignored");
-        }
-    } else {
+    if !users.contains_key(DEFAULT) {
         users.insert(DEFAULT.to_owned(), User::first(password));
+    } else if password.is_some() {
+        let file = file.display();
+        tracing::warn!(%file, "the ACL file defines the default user: `password` is ignored");
     }
     Ok(users.into_iter().map(|(name, user)| (name, Arc::new(user))).collect())
 }
@@ -270,17 +253,16 @@ mod tests {
                     let _ = users.set(name, &[rule]);
                 }
             }
-            let snapshot = || users.all().iter().map(|it| (it.name.clone(), it.describe())).collect::<Vec<_>>();
-            let allowed = || {
-                let permissions = |user: &Arc<User>| {
-                    gridkv_core::commands::table::all().iter().map(|it| user.check(it, &[]).is_ok()).collect()
-                };
-                users.all().iter().map(permissions).collect::<Vec<Vec<bool>>>()
+            let describe = |user: &Arc<User>| {
+                let commands = gridkv_core::commands::table::all().iter();
+                let allowed: Vec<bool> = commands.map(|it| user.check(it, &[]).is_ok()).collect();
+                (user.name.clone(), user.describe(), allowed)
             };
-            let before = (snapshot(), allowed());
+            let snapshot = || users.all().iter().map(describe).collect::<Vec<_>>();
+            let before = snapshot();
             users.save().unwrap();
             users.load().unwrap();
-            assert_eq!((snapshot(), allowed()), before);
+            assert_eq!(snapshot(), before);
         }
     }
 }

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use gridkv_core::acl::User;
 use gridkv_core::acl::denied::{Denied, Reason};
 
-/// Maximum number of refusals retained.
 const REFUSAL_COUNT_MAX: usize = 128;
 
 /// Minimum interval between log lines for the same user and reason.
@@ -52,7 +51,6 @@ struct RefusalLog {
     unlogged: BTreeMap<(String, Reason), Unlogged>,
 }
 
-/// The refusals of a node.
 #[derive(Debug, Default)]
 pub(crate) struct Refusals {
     state: Mutex<RefusalLog>,
@@ -133,17 +131,22 @@ impl RefusalLog {
         let is_same =
             |it: &Refusal| it.denied == denied && it.context == context && it.user.as_str() == user;
         if let Some(index) = self.entries.iter().position(is_same) {
-            let mut state = self.entries.remove(index).expect("the entry is in the log");
-            state.count += 1;
-            (state.last_millis, state.client) = (now, client);
-            return self.entries.push_front(state);
+            let old = self.entries.remove(index).expect("the entry is in the log");
+            let entry = Refusal { count: old.count + 1, last_millis: now, client, ..old };
+            return self.entries.push_front(entry);
         }
         self.entries.truncate(REFUSAL_COUNT_MAX - 1);
-        let (id, user, count) = (self.next_id, user.to_owned(), 1);
+        self.entries.push_front(Refusal {
+            id: self.next_id,
+            denied,
+            context,
+            user: user.to_owned(),
+            client,
+            count: 1,
+            at_millis: now,
+            last_millis: now,
+        });
         self.next_id += 1;
-        let (at_millis, last_millis) = (now, now);
-        let refusal = Refusal { id, denied, context, user, client, count, at_millis, last_millis };
-        self.entries.push_front(refusal);
     }
 }
 

@@ -1,21 +1,20 @@
 //! Bridges a QUIC stream to a Unix socket whose other end a core holds.
 //!
-//! A bridge buffers at most one piece per direction. If one side does not accept a piece
+//! A bridge buffers at most one chunk per direction. If one side does not accept a chunk
 //! completely, the remainder waits and nothing more is read.
 
+use std::os::fd::OwnedFd;
+
 use bytes::{Buf, Bytes};
-use quinn_proto::{Connection, ReadError, StreamId, VarInt, WriteError};
+use quinn_proto::{Connection, ReadError, StreamId, WriteError};
 use rustix::event::epoll;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, Shutdown};
 
-use std::os::fd::OwnedFd;
+use super::ERROR_CODE;
 
-/// Maximum number of pieces that one stream copies per iteration before it yields to the others.
+/// Maximum number of chunks that one stream copies per iteration before it yields to the others.
 const PIECE_COUNT_MAX: usize = 8;
-
-/// The error code for ending a stream early. Peers do not distinguish codes.
-const NO_REASON: VarInt = VarInt::from_u32(0);
 
 /// When a bridge must be polled again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,7 +132,7 @@ impl Bridge {
         self.has_sent_all = true;
         self.outgoing = Bytes::new();
         // The stream may have ended already.
-        let _ = connection.send_stream(self.stream).reset(NO_REASON);
+        let _ = connection.send_stream(self.stream).reset(ERROR_CODE);
         // Make writes at the other end of the socket fail.
         let _ = rustix::net::shutdown(&self.socket, Shutdown::Read);
     }
@@ -143,7 +142,7 @@ impl Bridge {
         let mut stream = connection.send_stream(self.stream);
         if stream.finish().is_err() {
             // Finishing fails if the peer has stopped the stream, which must then be reset.
-            let _ = stream.reset(NO_REASON);
+            let _ = stream.reset(ERROR_CODE);
         }
     }
 
@@ -158,7 +157,7 @@ impl Bridge {
             if self.is_socket_closed && !self.has_delivered_all {
                 self.has_delivered_all = true;
                 // The stream may have ended already.
-                let _ = connection.recv_stream(self.stream).stop(NO_REASON);
+                let _ = connection.recv_stream(self.stream).stop(ERROR_CODE);
             }
             if self.has_delivered_all || !self.incoming.is_empty() || !self.is_writable {
                 return false;

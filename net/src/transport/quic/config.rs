@@ -29,7 +29,6 @@ const DATAGRAM_BYTES: usize = 64 << 10;
 /// path.
 pub(super) const PACKET_BYTES_MAX: u16 = 8_952;
 
-/// The configurations of an endpoint.
 pub(super) struct Configs {
     pub(super) endpoint: Arc<EndpointConfig>,
     pub(super) server: Arc<ServerConfig>,

@@ -11,7 +11,7 @@ use bytes::{Bytes, BytesMut};
 use gridkv_cluster::identity::is_datagram;
 use quinn_proto::{
     ClientConfig, ConnectionHandle, DatagramEvent, Dir, Endpoint, Event, Incoming, StreamEvent,
-    StreamId, VarInt,
+    StreamId,
 };
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
@@ -22,7 +22,9 @@ use super::config::Configs;
 use super::name::Name;
 use super::packets::{Origin, Packets};
 use super::peer::{GREETING, Peer, fail_dial};
-use super::{ACCEPTED_COUNT_MAX, CONNECTED, Command, DATAGRAM_COUNT_MAX, Options, Shared, pair};
+use super::{
+    ACCEPTED_COUNT_MAX, CONNECTED, Command, DATAGRAM_COUNT_MAX, ERROR_CODE, Options, Shared, pair,
+};
 
 /// The epoll tokens of the descriptors that do not belong to a bridge.
 const PACKETS: u64 = 0;
@@ -54,10 +56,9 @@ pub(super) struct Driver {
     endpoint: Endpoint,
     client: ClientConfig,
     /// A random number that identifies this endpoint.
-    run: u64,
+    endpoint_id: u64,
     /// Idle time after which a peer is probed.
     probe_interval: Duration,
-    /// The handshake timeout.
     handshake_timeout: Duration,
     pub(super) peers: BTreeMap<ConnectionHandle, Peer>,
     /// The connection that new streams and datagrams to an address use.
@@ -72,7 +73,6 @@ pub(super) struct Driver {
     /// Bridges that have more work, which resumes in the next iteration.
     unfinished: BTreeSet<u64>,
     copy_buffer: Vec<u8>,
-    /// The buffer for outgoing packets.
     pub(super) out: Vec<u8>,
 }
 
@@ -91,8 +91,8 @@ impl Driver {
             epoll::add(&epoll, descriptor, name, epoll::EventFlags::IN)?;
         }
         let Configs { endpoint, server, client } = Configs::new(options);
-        let mut run = [0; 8];
-        rustix::rand::getrandom(&mut run, rustix::rand::GetRandomFlags::empty())?;
+        let mut random = [0; 8];
+        rustix::rand::getrandom(&mut random, rustix::rand::GetRandomFlags::empty())?;
         Ok(Self {
             shared,
             tcp,
@@ -101,7 +101,7 @@ impl Driver {
             endpoint: Endpoint::new(endpoint, Some(server), packets.is_unfragmented(), None),
             packets,
             client,
-            run: u64::from_le_bytes(run),
+            endpoint_id: u64::from_le_bytes(random),
             probe_interval: options.keepalive.min(options.peer_timeout / 3),
             handshake_timeout: options.peer_timeout,
             peers: BTreeMap::new(),
@@ -153,7 +153,7 @@ impl Driver {
         let _ = epoll::wait(&self.epoll, spare_capacity(events), limit.as_ref());
         let now = Instant::now();
         let is_due = |peer: &Peer| peer.due_at.is_some_and(|at| at <= now);
-        self.due.extend(self.peers.iter().filter(|(_, peer)| is_due(peer)).map(|(it, _)| *it));
+        self.due.extend(self.peers.iter().filter(|(_, peer)| is_due(peer)).map(|(id, _)| *id));
         self.ready.append(&mut self.unfinished);
     }
 
@@ -191,7 +191,7 @@ impl Driver {
     fn close(mut self) {
         let now = Instant::now();
         for (handle, peer) in &mut self.peers {
-            peer.connection.close(now, VarInt::from_u32(0), Bytes::new());
+            peer.connection.close(now, ERROR_CODE, Bytes::new());
             self.due.insert(*handle);
         }
         self.work();
@@ -259,10 +259,8 @@ impl Driver {
         match self.endpoint.accept(incoming, now, &mut self.out, None) {
             Ok((handle, connection)) => {
                 let number = self.next_number();
-                self.peers.insert(
-                    handle,
-                    Peer::new(connection, canonical(from), number, now + self.handshake_timeout),
-                );
+                let deadline = now + self.handshake_timeout;
+                self.peers.insert(handle, Peer::new(connection, canonical(from), number, deadline));
                 self.due.insert(handle);
             }
             Err(error) => {
@@ -304,10 +302,8 @@ impl Driver {
                 let connecting = self.endpoint.connect(now, self.client.clone(), to, "node");
                 let (handle, connection) = connecting.map_err(|error| error.to_string())?;
                 let number = self.next_number();
-                self.peers.insert(
-                    handle,
-                    Peer::new(connection, address, number, now + self.handshake_timeout),
-                );
+                let deadline = now + self.handshake_timeout;
+                self.peers.insert(handle, Peer::new(connection, address, number, deadline));
                 self.by_address.insert(address, handle);
                 handle
             }
@@ -371,7 +367,7 @@ impl Driver {
     }
 
     fn on_event(&mut self, handle: ConnectionHandle, event: Event) {
-        let peer = self.peers.get_mut(&handle).expect("the caller has looked it up");
+        let peer = self.peers.get_mut(&handle).expect("the connection exists");
         match event {
             Event::Connected => {
                 peer.on_connected();
@@ -438,12 +434,12 @@ impl Driver {
     /// Bridges a stream to a socket. If that is impossible, refuses the stream and returns `false`.
     fn attach_bridge(&mut self, handle: ConnectionHandle, id: StreamId, socket: OwnedFd) -> bool {
         let number = self.next_number();
-        let peer = self.peers.get_mut(&handle).expect("the caller has looked it up");
+        let peer = self.peers.get_mut(&handle).expect("the connection exists");
         let Some(key) = peer.key else {
             refuse(peer, id);
             return false;
         };
-        let name = Name { key, run: self.run, connection: peer.number, number };
+        let name = Name { key, run: self.endpoint_id, connection: peer.number, number };
         let flags = epoll::EventFlags::IN | epoll::EventFlags::OUT | epoll::EventFlags::ET;
         let watched = name.bind(&socket).and_then(|()| {
             Ok(epoll::add(&self.epoll, &socket, epoll::EventData::new_u64(number), flags)?)
@@ -459,10 +455,8 @@ impl Driver {
             return false;
         }
         peer.bridges.insert(id, number);
-        self.bridges.insert(
-            number,
-            (handle, Bridge::new(socket, id, if is_dialled { 0 } else { GREETING.len() })),
-        );
+        let greeting_len = if is_dialled { 0 } else { GREETING.len() };
+        self.bridges.insert(number, (handle, Bridge::new(socket, id, greeting_len)));
         self.ready.insert(number);
         true
     }
@@ -471,24 +465,22 @@ impl Driver {
     /// limit.
     fn close_unused(&mut self) {
         let is_unused = |peer: &Peer| peer.bridges.is_empty() && !peer.connection.is_closed();
-        let unused = self.peers.iter().find(|(_, peer)| is_unused(peer)).map(|(it, _)| *it);
-        if let Some(handle) = unused {
+        if let Some((&handle, _)) = self.peers.iter().find(|(_, peer)| is_unused(peer)) {
             self.close_connection(handle, "the connection limit is reached");
             self.due.insert(handle);
         }
     }
 
-    /// Closes a connection.
     fn close_connection(&mut self, handle: ConnectionHandle, reason: &'static str) {
-        let peer = self.peers.get_mut(&handle).expect("the caller has looked it up");
+        let peer = self.peers.get_mut(&handle).expect("the connection exists");
         let bytes = Bytes::from_static(reason.as_bytes());
-        peer.connection.close(Instant::now(), VarInt::from_u32(0), bytes);
+        peer.connection.close(Instant::now(), ERROR_CODE, bytes);
         self.on_connection_lost(handle, reason);
     }
 
     /// Cleans up a lost or drained connection: ends its streams and fails its pending dials.
     fn on_connection_lost(&mut self, handle: ConnectionHandle, reason: &str) {
-        let peer = self.peers.get_mut(&handle).expect("the caller has looked it up");
+        let peer = self.peers.get_mut(&handle).expect("the connection exists");
         peer.fail(reason);
         for number in std::mem::take(&mut peer.bridges).into_values() {
             self.bridges.remove(&number);
@@ -502,8 +494,8 @@ impl Driver {
 /// Rejects a stream by ending both of its directions.
 fn refuse(peer: &mut Peer, id: StreamId) {
     // Either direction may have ended already.
-    let _ = peer.connection.recv_stream(id).stop(VarInt::from_u32(0));
-    let _ = peer.connection.send_stream(id).reset(VarInt::from_u32(0));
+    let _ = peer.connection.recv_stream(id).stop(ERROR_CODE);
+    let _ = peer.connection.send_stream(id).reset(ERROR_CODE);
 }
 
 /// Converts an IPv4-mapped IPv6 address to plain IPv4.

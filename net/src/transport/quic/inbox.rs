@@ -7,11 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rustix::event::{EventfdFlags, eventfd};
 
-/// The queue.
-///
-/// # Invariants
-///
-/// - The eventfd counter equals the number of items, because both change under the lock.
+/// The eventfd counter always equals the number of items, because both change under the lock.
 pub(super) struct Inbox<T> {
     items: Mutex<VecDeque<T>>,
     waiting: Arc<OwnedFd>,
@@ -32,7 +28,6 @@ impl<T> Inbox<T> {
         self.items.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds an item.
     pub(super) fn push(&self, item: T) {
         let is_added = self.try_push(item, usize::MAX);
         assert!(is_added, "the inbox is unbounded");
@@ -51,7 +46,6 @@ impl<T> Inbox<T> {
         true
     }
 
-    /// Takes the oldest item.
     pub(super) fn pop(&self) -> Option<T> {
         let mut items = self.items();
         let item = items.pop_front()?;

@@ -39,6 +39,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use quinn_proto::VarInt;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
 
 use self::driver::Driver;
@@ -56,9 +57,13 @@ const DATAGRAM_COUNT_MAX: usize = 1_024;
 /// Maximum number of outgoing datagrams queued for the thread. Further datagrams are dropped.
 const COMMAND_COUNT_MAX: usize = 1_024;
 
-/// The first byte on the socket of a dialled stream if it connected. On failure, a different byte
-/// is followed by the reason.
+/// The first byte on the socket of a dialled stream if it connected.
 const CONNECTED: u8 = b'+';
+/// The first byte if it failed to connect. The reason follows.
+const FAILED: u8 = b'-';
+
+/// The application error code for ending a stream or connection. Peers do not distinguish codes.
+const ERROR_CODE: VarInt = VarInt::from_u32(0);
 
 /// Maximum length of a failure reason, in bytes.
 const REASON_BYTES_MAX: usize = 256;
@@ -159,7 +164,6 @@ impl Streams for Quic {
     }
 }
 
-/// The datagrams of an endpoint.
 struct QuicDatagrams(Arc<Quic>);
 
 impl Datagrams for QuicDatagrams {

@@ -22,7 +22,7 @@ const SEND_BYTES_MAX: usize = 60_000;
 /// Time to wait for space in a full socket before dropping the packet.
 const SEND_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
 
-/// Where a packet came from.
+/// The addresses and congestion mark of a received packet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Origin {
     pub(super) from: SocketAddr,
@@ -31,7 +31,6 @@ pub(super) struct Origin {
     pub(super) mark: Option<EcnCodepoint>,
 }
 
-/// The socket.
 pub(super) struct Packets {
     socket: UdpSocket,
     kernel: UdpSocketState,
@@ -77,7 +76,7 @@ impl Packets {
         count.clamp(1, self.kernel.max_gso_segments().max(1))
     }
 
-    /// Receives one batch of packets and passes each to `take`. Returns true if there were any.
+    /// Receives one batch of packets. Returns true if there were any.
     pub(super) fn receive(&mut self, mut take: impl FnMut(Origin, &[u8])) -> bool {
         let mut buffers = self.buffer.chunks_exact_mut(BUFFER_BYTES);
         let mut slices: [IoSliceMut<'_>; BUFFER_COUNT] = std::array::from_fn(|_| {

@@ -6,9 +6,9 @@ use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quinn_proto::{Connection, Dir, ReadError, StreamId, VarInt};
+use quinn_proto::{Connection, Dir, ReadError, StreamId};
 
-use super::REASON_BYTES_MAX;
+use super::{ERROR_CODE, FAILED, REASON_BYTES_MAX};
 use crate::tls::quic_key;
 use crate::transport::DATAGRAM_BYTES_MAX;
 
@@ -19,12 +19,11 @@ const QUEUED_COUNT_MAX: usize = 16;
 /// has written anything.
 pub(super) const GREETING: [u8; 1] = [1];
 
-/// A connection.
 pub(super) struct Peer {
     pub(super) connection: Connection,
     /// The peer's address, as the node knows it.
     pub(super) address: SocketAddr,
-    /// The connection's number, unique within the endpoint.
+    /// Unique within the endpoint. Unlike a connection handle, it is never reused.
     pub(super) number: u64,
     /// The Ed25519 key that the peer has proven; `None` until the connection is open.
     pub(super) key: Option<[u8; 32]>,
@@ -32,11 +31,10 @@ pub(super) struct Peer {
     dials: VecDeque<OwnedFd>,
     /// Datagrams that wait until the connection is open.
     queued_datagrams: Vec<Vec<u8>>,
-    /// The number of each stream's bridge.
+    /// The epoll token of each stream's bridge.
     pub(super) bridges: BTreeMap<StreamId, u64>,
     /// Datagrams that arrive as streams.
     partial_datagrams: BTreeMap<StreamId, Vec<u8>>,
-    /// The deadline of the handshake.
     handshake_deadline: Instant,
     /// When to probe the peer, if it stays idle and has streams.
     probe_at: Instant,
@@ -45,7 +43,6 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Creates a connection whose handshake must complete by `handshake_deadline`.
     pub(super) fn new(
         connection: Connection,
         address: SocketAddr,
@@ -67,12 +64,12 @@ impl Peer {
         }
     }
 
-    /// Records that a packet has arrived.
+    /// Postpones the keepalive probe.
     pub(super) fn on_heard(&mut self, now: Instant, probe_interval: Duration) {
         self.probe_at = now + probe_interval;
     }
 
-    /// Runs the timers that are due, and sets the next one.
+    /// Runs the timers that are due. [`Self::set_timer`] must follow.
     pub(super) fn run_timers(&mut self, now: Instant, probe_interval: Duration) {
         if self.connection.poll_timeout().is_some_and(|at| at <= now) {
             self.connection.handle_timeout(now);
@@ -94,7 +91,6 @@ impl Peer {
         self.key.is_none() && !self.connection.is_closed()
     }
 
-    /// Computes the time of the next timer.
     pub(super) fn set_timer(&mut self) {
         let test = (!self.bridges.is_empty()).then_some(self.probe_at);
         let handshake_deadline = self.is_handshaking().then_some(self.handshake_deadline);
@@ -102,7 +98,6 @@ impl Peer {
         self.due_at = timers.into_iter().flatten().min();
     }
 
-    /// Handles the completion of the handshake.
     pub(super) fn on_connected(&mut self) {
         self.key = self.connection.crypto_session().peer_identity().and_then(quic_key);
         for bytes in std::mem::take(&mut self.queued_datagrams) {
@@ -126,7 +121,6 @@ impl Peer {
         Some((id, self.dials.pop_front()?))
     }
 
-    /// Fails all pending dials with `reason`.
     pub(super) fn fail(&mut self, reason: &str) {
         for socket in self.dials.drain(..) {
             fail_dial(&socket, reason);
@@ -150,7 +144,7 @@ impl Peer {
         let Some(id) = self.connection.streams().open(Dir::Uni) else { return };
         let mut stream = self.connection.send_stream(id);
         if stream.write(&bytes) != Ok(bytes.len()) || stream.finish().is_err() {
-            let _ = stream.reset(VarInt::from_u32(0));
+            let _ = stream.reset(ERROR_CODE);
         }
     }
 
@@ -182,7 +176,7 @@ impl Peer {
                     Err(error) => break Err(error),
                 }
                 if bytes.len() > DATAGRAM_BYTES_MAX {
-                    break Err(ReadError::Reset(VarInt::from_u32(0)));
+                    break Err(ReadError::Reset(ERROR_CODE));
                 }
             };
             let _ = chunks.finalize();
@@ -191,7 +185,7 @@ impl Peer {
             return None;
         }
         if outcome.is_err() {
-            let _ = stream.stop(VarInt::from_u32(0));
+            let _ = stream.stop(ERROR_CODE);
         }
         self.partial_datagrams.remove(&id).filter(|_| outcome.is_ok())
     }
@@ -200,7 +194,7 @@ impl Peer {
 /// Reports to a dialling core why its stream could not be connected.
 pub(super) fn fail_dial(socket: &OwnedFd, reason: &str) {
     let reason = reason.as_bytes();
-    let mut bytes = vec![b'-'];
+    let mut bytes = vec![FAILED];
     bytes.extend_from_slice(&reason[..reason.len().min(REASON_BYTES_MAX)]);
     // The core may have abandoned the attempt.
     let _ = rustix::io::write(socket, &bytes);

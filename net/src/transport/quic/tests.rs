@@ -10,7 +10,7 @@ use super::*;
 
 fn options() -> Options {
     Options {
-        address: crate::free_address(Ipv4Addr::LOCALHOST.into()).expect("a free port"),
+        address: crate::free_address(Ipv4Addr::LOCALHOST.into()).unwrap(),
         identity: Identity::from_secret([7; 32]),
         peer_timeout: Duration::from_secs(3),
         keepalive: Duration::from_secs(10),
@@ -19,12 +19,12 @@ fn options() -> Options {
 
 fn driver() -> Driver {
     let shared = Shared {
-        commands: Inbox::new().expect("a descriptor"),
-        accepted: Inbox::new().expect("a descriptor"),
-        datagrams: Inbox::new().expect("a descriptor"),
+        commands: Inbox::new().unwrap(),
+        accepted: Inbox::new().unwrap(),
+        datagrams: Inbox::new().unwrap(),
         round_trips: Mutex::default(),
     };
-    Driver::new(&options(), Arc::new(shared)).expect("a free port")
+    Driver::new(&options(), Arc::new(shared)).unwrap()
 }
 
 /// Returns the Initial packet of a connecting node.
@@ -33,10 +33,10 @@ fn first_packet() -> Vec<u8> {
     let mut protocol = Protocol::new(endpoint, None, true, None);
     let now = std::time::Instant::now();
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 9));
-    let (_, mut connection) = protocol.connect(now, client, address, "node").expect("it begins");
+    let (_, mut connection) = protocol.connect(now, client, address, "node").unwrap();
     let mut packet = Vec::new();
     let transmit = connection.poll_transmit(now, 1, &mut packet);
-    assert!(transmit.is_some(), "it has something to say");
+    assert!(transmit.is_some(), "a new connection sends an Initial packet");
     connection.close(now, VarInt::from_u32(0), bytes::Bytes::new());
     packet
 }
@@ -65,7 +65,7 @@ fn unvalidated_peer_gets_no_state_or_amplification() {
         let from = SocketAddr::from((Ipv4Addr::LOCALHOST, 1_024 + number));
         driver.on_packet(Origin { from, to: None, mark: None }, BytesMut::from(&packet[..]));
         driver.work();
-        assert!(driver.out.len() <= 3 * packet.len(), "an answer makes floods larger");
+        assert!(driver.out.len() <= 3 * packet.len(), "the amplification limit is exceeded");
         assert!(driver.peers.is_empty(), "a peer with an unvalidated address has a connection");
     }
 }

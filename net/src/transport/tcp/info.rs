@@ -7,17 +7,10 @@ use std::time::Duration;
 pub(super) fn round_trip(socket: BorrowedFd<'_>) -> Option<Duration> {
     let mut info = std::mem::MaybeUninit::<libc::tcp_info>::zeroed();
     let mut len = libc::socklen_t::try_from(size_of::<libc::tcp_info>()).ok()?;
-    // SAFETY: the kernel writes at most `len` bytes to `info`, which has as many.
-    let result = unsafe {
-        let pointer = info.as_mut_ptr().cast();
-        libc::getsockopt(
-            socket.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_INFO,
-            pointer,
-            &raw mut len,
-        )
-    };
+    let (fd, pointer) = (socket.as_raw_fd(), info.as_mut_ptr().cast());
+    // SAFETY: the kernel writes at most `len` bytes, which is the size of `info`.
+    let result =
+        unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, pointer, &raw mut len) };
     // SAFETY: a `tcp_info` is made of integers, for which zeros are valid.
     let info = unsafe { info.assume_init() };
     let is_valid = result == 0 && info.tcpi_rtt > 0;

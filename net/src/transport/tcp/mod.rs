@@ -16,7 +16,6 @@ use super::mismatch::MismatchLog;
 use super::{Datagrams, Dialled, Endpoint, Options, Streams};
 use crate::ring::Interest;
 
-/// The listen backlog.
 const BACKLOG: i32 = 4_096;
 
 /// Interval between unanswered keepalive probes.
@@ -50,8 +49,7 @@ fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// The timeouts after which the kernel closes a connection. By default, TCP retransmits for about
-/// 15 minutes with exponential backoff. After a network failure of one minute, a connection stayed
-/// silent for most of another.
+/// 15 minutes with exponential backoff, so a connection can stall long after an outage has ended.
 #[derive(Clone, Copy)]
 struct Timeouts {
     peer_timeout: Duration,
@@ -111,7 +109,8 @@ impl Streams for Tcp {
     }
 }
 
-/// Returns true if a datagram looks like the first packet of a QUIC version 1 connection.
+/// Returns true if a datagram looks like a QUIC Initial packet: padded to 1,200 bytes, with a long
+/// header and version 1 (RFC 9000, sections 14.1 and 17.2).
 fn is_quic(datagram: &[u8]) -> bool {
     datagram.len() >= 1_200 && datagram[0] & 0xc0 == 0xc0 && datagram[1..5] == [0, 0, 0, 1]
 }

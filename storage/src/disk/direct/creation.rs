@@ -2,9 +2,9 @@
 //! entry.
 //!
 //! ```text
-//! clear -> open -> reserve -> zeros, chunk by chunk -> sync the file -> sync the directory -> done
-//!             \________\______________\______________________\___________________\
-//!                                                        remove -> sync the directory -> failed
+//! unlink -> open -> allocate -> write zeros -> sync the file -> sync the directory -> created
+//!             \_________\____________\_______________\___________________\
+//!                                                  remove -> sync the directory -> failed
 //! ```
 //!
 //! An existing file with the same name is unlinked rather than overwritten, because a snapshot may
@@ -30,12 +30,11 @@ const ZERO_CHUNK_BYTES: u64 = 256 << 10;
 
 const _: () = assert!(ZERO_CHUNK_BYTES.is_multiple_of(BLOCK_BYTES as u64));
 
-/// The parameters of a file to create. `is_written` selects whether it is filled with zeros.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NewFile {
     pub(super) file: FileId,
     pub(super) bytes: u64,
-    pub(super) is_written: bool,
+    pub(super) write_zeros: bool,
 }
 
 /// The operation in flight. See the diagram in the module documentation.
@@ -67,22 +66,21 @@ pub(super) enum CreationProgress {
 pub(super) struct Creation {
     pub(super) file: FileId,
     pub(super) bytes: u64,
-    /// True if the file is opened for direct I/O; false once the file system has rejected direct
-    /// I/O.
+    /// False once the file system has rejected direct I/O.
     pub(super) is_direct: bool,
-    is_written: bool,
+    write_zeros: bool,
     method: SyncMethod,
     directory: Rc<OwnedFd>,
     name: CString,
-    descriptor: Option<Rc<OwnedFd>>,
+    fd: Option<Rc<OwnedFd>>,
     step: Step,
-    // The error that aborted the creation. It is reported once the partial file is removed.
+    /// The error that aborted the creation. It is reported once the partial file is removed.
     failure: Option<io::Error>,
 }
 
 impl Creation {
     pub(super) fn new(
-        NewFile { file, bytes, is_written }: NewFile,
+        NewFile { file, bytes, write_zeros }: NewFile,
         directory: Rc<OwnedFd>,
         name: CString,
         is_direct: bool,
@@ -94,11 +92,11 @@ impl Creation {
             file,
             bytes,
             is_direct,
-            is_written,
+            write_zeros,
             method,
             directory,
             name,
-            descriptor: None,
+            fd: None,
             step: Step::UnlinkExisting,
             failure: None,
         }
@@ -118,12 +116,12 @@ impl Creation {
         Work::Open { directory, name, flags, opened: None }
     }
 
-    /// Handles the completion of an operation.
     pub(super) fn on_completed(&mut self, work: Work, result: io::Result<()>) -> CreationProgress {
         if let Work::Open { opened: Some(opened), .. } = work {
-            self.descriptor = Some(Rc::new(opened));
+            self.fd = Some(Rc::new(opened));
             self.step = Step::Reserve;
-            return CreationProgress::Next(self.reserve());
+            let fd = self.open_descriptor();
+            return CreationProgress::Next(Work::Reserve { fd, bytes: self.bytes });
         }
         match result {
             Ok(()) => self.on_success(work),
@@ -134,16 +132,16 @@ impl Creation {
     fn on_success(&mut self, work: Work) -> CreationProgress {
         match self.step {
             Step::UnlinkExisting => CreationProgress::Next(self.open()),
-            Step::Open => panic!("a file that was opened has a descriptor"),
-            Step::Reserve if self.is_written => self.write_zeros(0, zeroed(0)),
+            Step::Open => unreachable!("a successful open is handled by the caller"),
+            Step::Reserve if self.write_zeros => self.write_zero_chunk(0, zeroed(0)),
             Step::Reserve => self.sync_file(),
             Step::Zeros { offset } => {
-                let Work::Write { buffer, .. } = work else { panic!("zeros are written") };
+                let Work::Write { buffer, .. } = work else { unreachable!("the step is a write") };
                 let offset = offset + buffer.len() as u64;
                 if offset == self.bytes {
                     self.sync_file()
                 } else {
-                    self.write_zeros(offset, buffer)
+                    self.write_zero_chunk(offset, buffer)
                 }
             }
             Step::SyncFile => {
@@ -151,7 +149,7 @@ impl Creation {
                 self.sync_directory()
             }
             Step::SyncDirectory => {
-                CreationProgress::Created(self.descriptor.take().expect("an open file is synced"))
+                CreationProgress::Created(self.fd.take().expect("the file is open"))
             }
             Step::Remove => {
                 self.step = Step::SyncRemoval;
@@ -174,7 +172,7 @@ impl Creation {
                 CreationProgress::Next(self.open())
             }
             Step::Reserve if matches!(errno, Some(Errno::OPNOTSUPP | Errno::NOSYS)) => {
-                self.write_zeros(0, zeroed(0))
+                self.write_zero_chunk(0, zeroed(0))
             }
             // Report the original error, not the failure of the cleanup.
             Step::Remove | Step::SyncRemoval => self.fail(),
@@ -193,43 +191,31 @@ impl Creation {
 
     fn fail(&mut self) -> CreationProgress {
         let failure = self.failure.take().expect("a file is removed after a failure");
-        CreationProgress::Failed(failure, self.descriptor.take())
+        CreationProgress::Failed(failure, self.fd.take())
     }
 
     fn open_descriptor(&self) -> Rc<OwnedFd> {
-        Rc::clone(self.descriptor.as_ref().expect("the file is open"))
-    }
-
-    fn reserve(&self) -> Work {
-        Work::Reserve { descriptor: self.open_descriptor(), bytes: self.bytes }
+        Rc::clone(self.fd.as_ref().expect("the file is open"))
     }
 
     /// Writes the next chunk of zeros, reusing the previous chunk's buffer.
-    fn write_zeros(&mut self, offset: u64, mut buffer: Buffer) -> CreationProgress {
+    fn write_zero_chunk(&mut self, offset: u64, mut buffer: Buffer) -> CreationProgress {
         assert!(offset < self.bytes);
         self.step = Step::Zeros { offset };
         let len = (self.bytes - offset).min(ZERO_CHUNK_BYTES);
         buffer.resize(usize::try_from(len).expect("a chunk length fits in usize"), 0);
-        let descriptor = self.open_descriptor();
-        CreationProgress::Next(Work::Write {
-            descriptor,
-            offset,
-            buffer,
-            durable: Some(self.method),
-        })
+        let fd = self.open_descriptor();
+        CreationProgress::Next(Work::Write { fd, offset, buffer, durable: Some(self.method) })
     }
 
     fn sync_file(&mut self) -> CreationProgress {
         self.step = Step::SyncFile;
-        CreationProgress::Next(Work::Sync {
-            descriptor: self.open_descriptor(),
-            is_data_only: false,
-        })
+        CreationProgress::Next(Work::Sync { fd: self.open_descriptor(), is_data_only: false })
     }
 
     fn sync_directory(&self) -> CreationProgress {
-        let descriptor = Rc::clone(&self.directory);
-        CreationProgress::Next(Work::Sync { descriptor, is_data_only: false })
+        let fd = Rc::clone(&self.directory);
+        CreationProgress::Next(Work::Sync { fd, is_data_only: false })
     }
 }
 
@@ -237,19 +223,13 @@ impl Creation {
 mod tests {
     use super::*;
 
-    fn descriptor() -> OwnedFd {
+    fn null_fd() -> OwnedFd {
         std::fs::File::open("/dev/null").unwrap().into()
     }
 
-    fn creation(bytes: u64, is_written: bool) -> Creation {
-        let directory = Rc::new(descriptor());
-        Creation::new(
-            NewFile { file: FileId(1), bytes, is_written },
-            directory,
-            c"1.log".into(),
-            true,
-            SyncMethod::Dsync,
-        )
+    fn creation(bytes: u64, write_zeros: bool) -> Creation {
+        let file = NewFile { file: FileId(1), bytes, write_zeros };
+        Creation::new(file, Rc::new(null_fd()), c"1.log".into(), true, SyncMethod::Dsync)
     }
 
     /// Drives the creation until the file is open, with no existing file of the same name.
@@ -257,27 +237,24 @@ mod tests {
         let work = it.clear();
         assert!(matches!(work, Work::Unlink { .. }));
         let work = next(it.on_completed(work, Err(Errno::NOENT.into())));
-        let Work::Open { directory, name, flags, .. } = work else { panic!("it is opened") };
+        let Work::Open { directory, name, flags, .. } = work else { panic!("expected an open") };
         assert!(flags.contains(OFlags::EXCL));
         assert!(!flags.contains(OFlags::TRUNC));
-        Work::Open { directory, name, flags, opened: Some(descriptor()) }
+        Work::Open { directory, name, flags, opened: Some(null_fd()) }
     }
 
     fn next(progress: CreationProgress) -> Work {
-        let CreationProgress::Next(work) = progress else {
-            panic!("there is more to do: {progress:?}")
-        };
+        let CreationProgress::Next(work) = progress else { panic!("ended early: {progress:?}") };
         work
     }
 
-    /// Zeros are written one chunk at a time up to the end of the file.
     #[test]
-    fn zeros_are_written_piece_by_piece() {
+    fn zeros_are_written_in_chunks() {
         let bytes = 2 * ZERO_CHUNK_BYTES + 4096;
         let mut it = creation(bytes, true);
         let open = opened(&mut it);
         let mut work = next(it.on_completed(open, Ok(())));
-        assert!(matches!(work, Work::Reserve { bytes: of, .. } if of == bytes));
+        assert!(matches!(work, Work::Reserve { bytes: len, .. } if len == bytes));
         let mut written = Vec::new();
         loop {
             work = next(it.on_completed(work, Ok(())));
@@ -285,12 +262,8 @@ mod tests {
             assert!(buffer.iter().all(|byte| *byte == 0));
             written.push((*offset, buffer.len() as u64));
         }
-        let pieces = [
-            (0, ZERO_CHUNK_BYTES),
-            (ZERO_CHUNK_BYTES, ZERO_CHUNK_BYTES),
-            (2 * ZERO_CHUNK_BYTES, 4096),
-        ];
-        assert_eq!(written, pieces);
+        let chunk = ZERO_CHUNK_BYTES;
+        assert_eq!(written, [(0, chunk), (chunk, chunk), (2 * chunk, 4096)]);
         assert!(matches!(work, Work::Sync { is_data_only: false, .. }));
         work = next(it.on_completed(work, Ok(())));
         assert!(matches!(work, Work::Sync { is_data_only: false, .. }));
@@ -309,19 +282,18 @@ mod tests {
         assert!(matches!(work, Work::Sync { .. }));
         let CreationProgress::Failed(error, Some(_)) = it.on_completed(work, Err(Errno::IO.into()))
         else {
-            panic!("it has failed, with a descriptor to close");
+            panic!("expected a failure with a descriptor to close");
         };
         assert_eq!(Errno::from_io_error(&error), Some(Errno::NOSPC));
     }
 
-    /// If the existing file cannot be unlinked, creation fails and leaves that file untouched.
     #[test]
     fn creation_leaves_an_unremovable_file_alone() {
         let mut it = creation(4096, true);
         let clear = it.clear();
         let CreationProgress::Failed(error, None) = it.on_completed(clear, Err(Errno::BUSY.into()))
         else {
-            panic!("it has failed, with nothing to close");
+            panic!("expected a failure without a descriptor");
         };
         assert_eq!(Errno::from_io_error(&error), Some(Errno::BUSY));
     }
@@ -336,8 +308,8 @@ mod tests {
         let work = next(it.on_completed(open, Err(Errno::INVAL.into())));
         assert!(matches!(&work, Work::Open { flags, .. } if !flags.contains(OFlags::DIRECT)));
         assert!(!it.is_direct);
-        let Work::Open { directory, name, flags, .. } = work else { panic!("it is opened") };
-        let open = Work::Open { directory, name, flags, opened: Some(descriptor()) };
+        let Work::Open { directory, name, flags, .. } = work else { panic!("expected an open") };
+        let open = Work::Open { directory, name, flags, opened: Some(null_fd()) };
         let work = next(it.on_completed(open, Ok(())));
         let work = next(it.on_completed(work, Err(Errno::OPNOTSUPP.into())));
         assert!(matches!(work, Work::Write { .. }));

@@ -41,18 +41,17 @@ const FREE_BYTES_MIN: u64 = 4 << 20;
 /// An open file and its operations in flight.
 #[derive(Debug)]
 struct OpenFile {
-    descriptor: Rc<OwnedFd>,
+    fd: Rc<OwnedFd>,
     bytes: u64,
     /// Writes and syncs in flight.
     write_count: u32,
     read_count: u32,
-    /// True while the file is being removed.
     is_being_removed: bool,
 }
 
 impl OpenFile {
-    fn new(descriptor: Rc<OwnedFd>, bytes: u64) -> Self {
-        Self { descriptor, bytes, write_count: 0, read_count: 0, is_being_removed: false }
+    fn new(fd: Rc<OwnedFd>, bytes: u64) -> Self {
+        Self { fd, bytes, write_count: 0, read_count: 0, is_being_removed: false }
     }
 
     fn contains_range(&self, offset: u64, len: usize) -> bool {
@@ -60,7 +59,7 @@ impl OpenFile {
     }
 }
 
-/// The purpose of an in-flight operation.
+/// The step of an operation that is in flight, which determines how its completion is handled.
 #[derive(Debug)]
 enum Purpose {
     Read(FileId),
@@ -86,7 +85,7 @@ pub struct DirectDisk {
     method: SyncMethod,
     /// True unless the file system has rejected direct I/O.
     is_direct: bool,
-    // The files that existed when the directory was opened, with their sizes in bytes.
+    /// The files that existed when the directory was opened, with their sizes in bytes.
     initial_files: Vec<(FileId, u64)>,
     files: BTreeMap<FileId, OpenFile>,
     in_progress: BTreeMap<OpId, Purpose>,
@@ -109,13 +108,13 @@ impl DirectDisk {
     /// The operating system's error, annotated with the path of the file or directory.
     pub fn open(directory: &Path, port: IoPort, method: SyncMethod) -> io::Result<Self> {
         let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
-        let descriptor = rustix::fs::open(directory, flags, Mode::empty());
-        let descriptor = descriptor.map_err(|error| with_path(error.into(), directory))?;
+        let fd = rustix::fs::open(directory, flags, Mode::empty());
+        let fd = fd.map_err(|error| with_path(error.into(), directory))?;
         let mut disk = Self {
             port,
             inbox: Inbox::default(),
             path: directory.to_owned(),
-            directory: Rc::new(descriptor),
+            directory: Rc::new(fd),
             method,
             is_direct: true,
             initial_files: Vec::new(),
@@ -146,17 +145,17 @@ impl DirectDisk {
         let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOFOLLOW;
         let open = |flags| rustix::fs::openat(&self.directory, &name, flags, Mode::empty());
         let direct = if self.is_direct { OFlags::DIRECT } else { OFlags::empty() };
-        let descriptor = match open(flags | direct) {
+        let fd = match open(flags | direct) {
             Err(Errno::INVAL) if self.is_direct => {
-                let descriptor = open(flags)?;
+                let fd = open(flags)?;
                 self.on_direct_io_rejected();
-                descriptor
+                fd
             }
             result => result?,
         };
-        let bytes = rustix::fs::fstat(&descriptor)?.st_size;
+        let bytes = rustix::fs::fstat(&fd)?.st_size;
         let bytes = u64::try_from(bytes).map_err(|_| io::ErrorKind::InvalidData)?;
-        self.files.insert(file, OpenFile::new(Rc::new(descriptor), bytes));
+        self.files.insert(file, OpenFile::new(Rc::new(fd), bytes));
         Ok(())
     }
 
@@ -164,7 +163,10 @@ impl DirectDisk {
         if self.is_direct {
             self.is_direct = false;
             let directory = self.path.display();
-            tracing::warn!(%directory, "the file system does not support direct I/O; falling back to the page cache");
+            tracing::warn!(
+                %directory,
+                "the file system does not support direct I/O; falling back to the page cache"
+            );
         }
     }
 
@@ -177,7 +179,6 @@ impl DirectDisk {
         CString::new(self.name(file)).expect("a file name contains no NUL byte")
     }
 
-    /// Submits one step of the operation `id` to the port.
     fn submit(&mut self, id: OpId, purpose: Purpose, work: Work) {
         self.in_progress.insert(id, purpose);
         self.port.start(&self.inbox, id.0, work);
@@ -193,16 +194,16 @@ impl DirectDisk {
         OpId(self.last_id)
     }
 
-    fn start_create(&mut self, id: OpId, file: FileId, bytes: u64, is_written: bool) {
+    fn start_create(&mut self, id: OpId, file: FileId, bytes: u64, write_zeros: bool) {
         let is_creating = |it: &Purpose| matches!(it, Purpose::Create(other) if other.file == file);
         assert!(!self.in_progress.values().any(is_creating), "the file is already being created");
         if let Some(old) = self.files.remove(&file) {
             assert_eq!(old.read_count + old.write_count, 0, "cannot replace a file that is in use");
             assert!(!old.is_being_removed, "cannot replace a file that is being removed");
-            self.pending_close.push(old.descriptor);
+            self.pending_close.push(old.fd);
         }
         let (directory, name) = (Rc::clone(&self.directory), self.c_name(file));
-        let new_file = NewFile { file, bytes, is_written };
+        let new_file = NewFile { file, bytes, write_zeros };
         let creation = Creation::new(new_file, directory, name, self.is_direct, self.method);
         let work = creation.clear();
         self.submit(id, Purpose::Create(Box::new(creation)), work);
@@ -224,8 +225,8 @@ impl DirectDisk {
         };
         assert!(entry.contains_range(offset, buffer.len()), "a write must not extend its file");
         entry.write_count += 1;
-        let descriptor = Rc::clone(&entry.descriptor);
-        let work = Work::Write { descriptor, offset, buffer, durable };
+        let fd = Rc::clone(&entry.fd);
+        let work = Work::Write { fd, offset, buffer, durable };
         self.submit(id, Purpose::Write(file), work);
     }
 
@@ -234,8 +235,8 @@ impl DirectDisk {
             return self.end(id, Err(Errno::NOENT.into()), None);
         };
         entry.write_count += 1;
-        let descriptor = Rc::clone(&entry.descriptor);
-        self.submit(id, Purpose::Write(file), Work::Sync { descriptor, is_data_only: true });
+        let fd = Rc::clone(&entry.fd);
+        self.submit(id, Purpose::Write(file), Work::Sync { fd, is_data_only: true });
     }
 
     fn start_read(&mut self, id: OpId, file: FileId, offset: u64, buffer: Buffer) {
@@ -247,8 +248,8 @@ impl DirectDisk {
             return self.end(id, Err(io::ErrorKind::UnexpectedEof.into()), Some(buffer));
         }
         entry.read_count += 1;
-        let descriptor = Rc::clone(&entry.descriptor);
-        self.submit(id, Purpose::Read(file), Work::Read { descriptor, offset, buffer });
+        let fd = Rc::clone(&entry.fd);
+        self.submit(id, Purpose::Read(file), Work::Read { fd, offset, buffer });
     }
 
     fn start_delete(&mut self, id: OpId, file: FileId) {
@@ -283,8 +284,8 @@ impl DirectDisk {
                 // In the meantime, the file may have been removed and another one created with the
                 // same name.
                 if let Some(entry) = self.files.get_mut(&file)
-                    && let Work::Read { descriptor, .. } = &work
-                    && Rc::ptr_eq(descriptor, &entry.descriptor)
+                    && let Work::Read { fd, .. } = &work
+                    && Rc::ptr_eq(fd, &entry.fd)
                 {
                     entry.read_count -= 1;
                 }
@@ -317,12 +318,12 @@ impl DirectDisk {
         }
         match progress {
             CreationProgress::Next(work) => self.submit(id, Purpose::Create(creation), work),
-            CreationProgress::Created(descriptor) => {
-                self.files.insert(creation.file, OpenFile::new(descriptor, creation.bytes));
+            CreationProgress::Created(fd) => {
+                self.files.insert(creation.file, OpenFile::new(fd, creation.bytes));
                 self.end(id, Ok(()), None);
             }
-            CreationProgress::Failed(error, descriptor) => {
-                self.pending_close.extend(descriptor);
+            CreationProgress::Failed(error, fd) => {
+                self.pending_close.extend(fd);
                 self.end(id, Err(error), None);
             }
         }
@@ -331,15 +332,13 @@ impl DirectDisk {
     fn on_unlinked(&mut self, id: OpId, file: FileId, result: io::Result<()>) {
         match result {
             Ok(()) => {
-                let descriptor = Rc::clone(&self.directory);
-                let work = Work::Sync { descriptor, is_data_only: false };
+                let fd = Rc::clone(&self.directory);
+                let work = Work::Sync { fd, is_data_only: false };
                 self.submit(id, Purpose::SyncUnlinked(file), work);
             }
             Err(error) => {
-                self.files
-                    .get_mut(&file)
-                    .expect("a file outlives its operations")
-                    .is_being_removed = false;
+                let entry = self.files.get_mut(&file).expect("a file outlives its operations");
+                entry.is_being_removed = false;
                 self.end(id, Err(error), None);
             }
         }
@@ -349,22 +348,22 @@ impl DirectDisk {
         let entry = self.files.remove(&file).expect("a file is removed once");
         assert!(entry.is_being_removed);
         // A file that is still hard-linked from a snapshot must not be truncated.
-        let is_unlinked = rustix::fs::fstat(&entry.descriptor).is_ok_and(|stat| stat.st_nlink == 0);
+        let is_unlinked = rustix::fs::fstat(&entry.fd).is_ok_and(|stat| stat.st_nlink == 0);
         if is_unlinked {
-            self.removed.push_back((entry.descriptor, entry.bytes));
+            self.removed.push_back((entry.fd, entry.bytes));
         } else {
-            self.pending_close.push(entry.descriptor);
+            self.pending_close.push(entry.fd);
         }
         self.end(id, result, None);
     }
 
     fn on_truncated(&mut self, work: Work, result: &io::Result<()>) {
         match work {
-            Work::Truncate { descriptor, .. } if result.is_ok() => {
+            Work::Truncate { fd, .. } if result.is_ok() => {
                 let id = self.next_id();
                 // Without this sync, the file system would pass many truncation steps to the device
                 // in one batch, several seconds later.
-                let work = Work::Sync { descriptor, is_data_only: false };
+                let work = Work::Sync { fd, is_data_only: false };
                 self.submit(id, Purpose::SyncTruncated, work);
             }
             // The kernel is too old to truncate through io_uring, so all space is released at once.
@@ -375,11 +374,11 @@ impl DirectDisk {
     /// Closes the descriptors that no operation uses. The last close of a removed file frees its
     /// space, which is slow, so the close is submitted asynchronously.
     fn close_unused_descriptors(&mut self) {
-        for descriptor in std::mem::take(&mut self.pending_close) {
-            match Rc::try_unwrap(descriptor) {
-                Ok(descriptor) => {
+        for fd in std::mem::take(&mut self.pending_close) {
+            match Rc::try_unwrap(fd) {
+                Ok(fd) => {
                     let id = self.next_id();
-                    let work = Work::Close { descriptor: Some(descriptor) };
+                    let work = Work::Close { fd: Some(fd) };
                     self.submit(id, Purpose::Close, work);
                 }
                 Err(in_use) => self.pending_close.push(in_use),
@@ -392,8 +391,8 @@ impl Disk for DirectDisk {
     fn start(&mut self, op: Op) -> OpId {
         let id = self.next_id();
         match op {
-            Op::Create { file, bytes, is_written } => {
-                self.start_create(id, file, bytes, is_written);
+            Op::Create { file, bytes, write_zeros } => {
+                self.start_create(id, file, bytes, write_zeros);
             }
             Op::Write { file, offset, buffer, is_durable } => {
                 self.start_write(id, file, offset, buffer, is_durable);
@@ -429,7 +428,7 @@ impl Disk for DirectDisk {
         let mut read_len = 0;
         while read_len < buffer.len() {
             let rest = &mut buffer[read_len..];
-            match rustix::io::pread(&entry.descriptor, rest, offset + read_len as u64) {
+            match rustix::io::pread(&entry.fd, rest, offset + read_len as u64) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Ok(count) => read_len += count,
                 Err(Errno::INTR | Errno::AGAIN) => {}
@@ -445,20 +444,19 @@ impl Disk for DirectDisk {
 
     fn free_some(&mut self, bytes: u64) -> bool {
         assert!(bytes > 0, "a step must free at least one byte");
-        let Some((descriptor, remaining_bytes)) = self.removed.front_mut() else { return false };
+        let Some((fd, remaining_bytes)) = self.removed.front_mut() else { return false };
         // The file is still used by in-flight reads or by the previous truncation step.
-        if Rc::strong_count(descriptor) > 1 {
+        if Rc::strong_count(fd) > 1 {
             return true;
         }
         if *remaining_bytes > bytes {
             *remaining_bytes -= bytes;
-            let work =
-                Work::Truncate { descriptor: Rc::clone(descriptor), bytes: *remaining_bytes };
+            let work = Work::Truncate { fd: Rc::clone(fd), bytes: *remaining_bytes };
             let id = self.next_id();
             self.submit(id, Purpose::Truncate, work);
             return true;
         }
-        self.pending_close.extend(self.removed.pop_front().map(|(descriptor, _)| descriptor));
+        self.pending_close.extend(self.removed.pop_front().map(|(fd, _)| fd));
         self.close_unused_descriptors();
         !self.removed.is_empty()
     }
@@ -473,9 +471,7 @@ impl Disk for DirectDisk {
         let open = self.files.get(&file);
         // If the link count cannot be read, assume that the file is shared so that it is not
         // overwritten.
-        open.is_some_and(|open| {
-            rustix::fs::fstat(&open.descriptor).map_or(true, |stat| stat.st_nlink > 1)
-        })
+        open.is_some_and(|open| rustix::fs::fstat(&open.fd).map_or(true, |stat| stat.st_nlink > 1))
     }
 }
 
@@ -502,7 +498,6 @@ pub(crate) fn file_of(name: &str) -> Option<FileId> {
     digits.parse().ok().filter(|_| is_number).map(FileId)
 }
 
-/// Adds the path to an error.
 fn with_path(error: io::Error, path: &Path) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

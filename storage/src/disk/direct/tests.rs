@@ -1,28 +1,41 @@
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 
+use rustix::event::{EventfdFlags, eventfd};
+
 use super::*;
-use crate::disk::contract::{self, create, done, read, run, wait_all, write};
+use crate::disk::contract::{self, FILE, create, done, read, run, wait_all, write};
 
 const METHODS: [SyncMethod; 2] = [SyncMethod::Fdatasync, SyncMethod::Dsync];
-const FILE: FileId = FileId(7);
 
 fn open(directory: &Path, method: SyncMethod) -> DirectDisk {
     DirectDisk::open(directory, IoPort::new(), method).unwrap()
 }
 
-#[test]
-fn direct_disk_satisfies_the_contract() {
+/// Runs all steps in flight, including those that produce no completion.
+fn drain(disk: &mut DirectDisk) {
+    while !disk.in_progress.is_empty() {
+        disk.port.drive(true).unwrap();
+        disk.advance();
+    }
+}
+
+fn check_contract(new_port: fn() -> IoPort) {
     for method in METHODS {
         let mut directories = Vec::new();
         contract::check(|| {
             directories.push(tempfile::tempdir().unwrap());
-            Box::new(open(directories.last().unwrap().path(), method))
+            let path = directories.last().unwrap().path();
+            Box::new(DirectDisk::open(path, new_port(), method).unwrap())
         });
     }
 }
 
-/// Written data is still present after the directory is reopened.
+#[test]
+fn direct_disk_satisfies_the_contract() {
+    check_contract(IoPort::new);
+}
+
 #[test]
 fn writes_survive_reopening() {
     for method in METHODS {
@@ -34,7 +47,7 @@ fn writes_survive_reopening() {
         assert_eq!(disk.files(), []);
         done(&mut disk, create(3, true));
         done(&mut disk, write(1, 1, 8, true));
-        assert_eq!(disk.files(), [], "what was there when it was opened");
+        assert_eq!(disk.files(), [], "only files that existed at open are listed");
         drop(disk);
         let mut disk = open(directory.path(), method);
         assert_eq!(disk.files(), [(FILE, 3 * BLOCK_BYTES as u64)]);
@@ -52,20 +65,19 @@ fn writes_survive_reopening() {
 fn file_that_does_not_fit_leaves_nothing_behind() {
     let directory = tempfile::tempdir().unwrap();
     let mut disk = open(directory.path(), SyncMethod::Dsync);
-    let too_much = Op::Create { file: FILE, bytes: 1 << 60, is_written: true };
+    let too_much = Op::Create { file: FILE, bytes: 1 << 60, write_zeros: true };
     assert!(run(&mut disk, too_much).result.is_err());
     assert!(std::fs::read_dir(directory.path()).unwrap().next().is_none());
     assert!(disk.read_now(FILE, 0, &mut crate::disk::zeroed(BLOCK_BYTES)).is_err());
     done(&mut disk, create(1, false));
 }
 
-/// The space of a removed file is released incrementally.
 #[test]
 fn removed_file_is_freed_in_steps() {
     let directory = tempfile::tempdir().unwrap();
     let mut disk = open(directory.path(), SyncMethod::Fdatasync);
     done(&mut disk, create(64, true));
-    let number = disk.files[&FILE].descriptor.as_raw_fd();
+    let number = disk.files[&FILE].fd.as_raw_fd();
     let link = format!("/proc/self/fd/{number}");
     let target = std::fs::read_link(&link).unwrap();
     assert!(target.starts_with(directory.path()));
@@ -75,22 +87,14 @@ fn removed_file_is_freed_in_steps() {
     let blocks = || std::fs::metadata(&link).unwrap().blocks();
     let mut remaining = blocks();
     while disk.free_some(16 * BLOCK_BYTES as u64) {
-        // Truncation steps produce no completions.
-        while !disk.in_progress.is_empty() {
-            disk.port.drive(true).unwrap();
-            disk.advance();
-        }
-        assert!(disk.completed.is_empty());
+        drain(&mut disk);
+        assert!(disk.completed.is_empty(), "truncation produces no completions");
         remaining -= 16 * BLOCK_BYTES as u64 / 512;
         assert_eq!(blocks(), remaining);
     }
     assert_eq!(remaining, 16 * BLOCK_BYTES as u64 / 512);
-    while !disk.in_progress.is_empty() {
-        disk.port.drive(true).unwrap();
-        disk.advance();
-    }
-    let now = std::fs::read_link(&link);
-    assert!(now.is_err() || !now.unwrap().starts_with(directory.path()));
+    drain(&mut disk);
+    assert!(!std::fs::read_link(&link).is_ok_and(|it| it.starts_with(directory.path())));
 }
 
 /// A snapshot holds hard links to WAL segments, so removing a segment must not truncate it.
@@ -143,7 +147,7 @@ fn dropped_busy_disk_leaves_the_port_usable() {
     disk.start(write(0, 32, 1, true));
     port.drive(false).unwrap();
     disk.start(write(32, 32, 1, true));
-    disk.start(Op::Create { file: FileId(8), bytes: 1 << 20, is_written: true });
+    disk.start(Op::Create { file: FileId(8), bytes: 1 << 20, write_zeros: true });
     drop(disk);
     let mut other = open(1);
     done(&mut other, create(1, true));
@@ -154,14 +158,12 @@ fn dropped_busy_disk_leaves_the_port_usable() {
 
 #[test]
 fn missing_directory_is_refused_by_name() {
-    let error = DirectDisk::open(Path::new("/nowhere/at/all"), IoPort::new(), SyncMethod::Dsync)
-        .map(drop)
-        .unwrap_err();
+    let path = Path::new("/nowhere/at/all");
+    let error = DirectDisk::open(path, IoPort::new(), SyncMethod::Dsync).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::NotFound);
     assert!(error.to_string().contains("/nowhere/at/all"));
 }
 
-/// Recreating a file does not modify the old file that a snapshot links to.
 #[test]
 fn recreated_file_spares_the_snapshots_link() {
     for method in METHODS {
@@ -169,31 +171,16 @@ fn recreated_file_spares_the_snapshots_link() {
         let mut disk = open(directory.path(), method);
         done(&mut disk, create(1, true));
         done(&mut disk, write(0, 1, 8, true));
-        let (original, snapshot_link) =
-            (directory.path().join(FILE.name()), directory.path().join("kept in a snapshot"));
-        std::fs::hard_link(original, &snapshot_link).unwrap();
+        let snapshot_link = directory.path().join("link");
+        std::fs::hard_link(directory.path().join(FILE.name()), &snapshot_link).unwrap();
         done(&mut disk, create(1, true));
         let bytes = done(&mut disk, read(0, 1)).unwrap();
-        assert!(bytes.iter().all(|byte| *byte == 0), "it is another file");
+        assert!(bytes.iter().all(|byte| *byte == 0), "the new file is zeroed");
         assert!(std::fs::read(snapshot_link).unwrap().iter().all(|byte| *byte == 8));
     }
 }
 
 #[test]
 fn disk_without_io_uring_satisfies_the_contract() {
-    for method in METHODS {
-        let mut directories = Vec::new();
-        contract::check(|| {
-            directories.push(tempfile::tempdir().unwrap());
-            let bell = rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC).unwrap();
-            Box::new(
-                DirectDisk::open(
-                    directories.last().unwrap().path(),
-                    IoPort::with_threads(bell),
-                    method,
-                )
-                .unwrap(),
-            )
-        });
-    }
+    check_contract(|| IoPort::with_threads(eventfd(0, EventfdFlags::CLOEXEC).unwrap()));
 }

@@ -26,7 +26,6 @@ pub(super) enum Call {
 unsafe impl Send for Call {}
 
 impl Call {
-    /// Builds the io_uring submission entry for this call.
     pub(super) fn entry(self) -> squeue::Entry {
         match self {
             Self::Read { fd, bytes, len, offset } => {

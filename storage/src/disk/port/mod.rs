@@ -52,7 +52,6 @@ const TRANSFER_BYTES_MAX: usize = 1 << 30;
 /// Sector size in bytes. Direct I/O can resume a short transfer only at a sector boundary.
 const SECTOR_BYTES: usize = 512;
 
-/// Number of entries in the port's private ring.
 const SUBMISSION_COUNT: u32 = 64;
 
 /// Limits a slot's generation to 24 bits, so that a token fits in 56 bits.
@@ -62,21 +61,21 @@ const GENERATION_MASK: u32 = (1 << 24) - 1;
 #[derive(Debug)]
 pub(super) enum Work {
     /// Fills the buffer.
-    Read { descriptor: Rc<OwnedFd>, offset: u64, buffer: Buffer },
+    Read { fd: Rc<OwnedFd>, offset: u64, buffer: Buffer },
     /// Writes the buffer, and makes it durable if a method is given.
-    Write { descriptor: Rc<OwnedFd>, offset: u64, buffer: Buffer, durable: Option<SyncMethod> },
+    Write { fd: Rc<OwnedFd>, offset: u64, buffer: Buffer, durable: Option<SyncMethod> },
     /// Syncs a file. With `is_data_only`, only the metadata needed to read the data back is synced.
-    Sync { descriptor: Rc<OwnedFd>, is_data_only: bool },
+    Sync { fd: Rc<OwnedFd>, is_data_only: bool },
     /// Preallocates space from the start of a file.
-    Reserve { descriptor: Rc<OwnedFd>, bytes: u64 },
+    Reserve { fd: Rc<OwnedFd>, bytes: u64 },
     /// Truncates a file.
-    Truncate { descriptor: Rc<OwnedFd>, bytes: u64 },
+    Truncate { fd: Rc<OwnedFd>, bytes: u64 },
     /// Opens a file in a directory.
     Open { directory: Rc<OwnedFd>, name: CString, flags: OFlags, opened: Option<OwnedFd> },
     /// Removes a name from a directory.
     Unlink { directory: Rc<OwnedFd>, name: CString },
     /// Closes a descriptor.
-    Close { descriptor: Option<OwnedFd> },
+    Close { fd: Option<OwnedFd> },
 }
 
 /// A completed operation, as delivered to the disk that started it.
@@ -117,38 +116,35 @@ impl Job {
     /// Returns the next system call of this operation.
     fn call(&mut self) -> Call {
         let transferred_len = self.transferred_len;
-        let len = |buffer: &[u8]| {
-            u32::try_from((buffer.len() - transferred_len).min(TRANSFER_BYTES_MAX))
-                .expect("the length is bounded")
-        };
+        let len = |buffer: &[u8]| (buffer.len() - transferred_len).min(TRANSFER_BYTES_MAX) as u32;
         match &mut self.work {
-            Work::Read { descriptor, offset, buffer } => Call::Read {
-                fd: descriptor.as_raw_fd(),
+            Work::Read { fd, offset, buffer } => Call::Read {
+                fd: fd.as_raw_fd(),
                 len: len(buffer),
                 bytes: buffer[transferred_len..].as_mut_ptr(),
                 offset: *offset + transferred_len as u64,
             },
-            Work::Write { descriptor, buffer, .. } if transferred_len == buffer.len() => {
-                Call::Sync { fd: descriptor.as_raw_fd(), is_data_only: true }
+            Work::Write { fd, buffer, .. } if transferred_len == buffer.len() => {
+                Call::Sync { fd: fd.as_raw_fd(), is_data_only: true }
             }
-            Work::Write { descriptor, offset, buffer, durable } => Call::Write {
-                fd: descriptor.as_raw_fd(),
+            Work::Write { fd, offset, buffer, durable } => Call::Write {
+                fd: fd.as_raw_fd(),
                 len: len(buffer),
                 bytes: buffer[transferred_len..].as_ptr(),
                 offset: *offset + transferred_len as u64,
                 flags: if *durable == Some(SyncMethod::Dsync) { libc::RWF_DSYNC } else { 0 },
             },
-            Work::Sync { descriptor, is_data_only } => {
-                Call::Sync { fd: descriptor.as_raw_fd(), is_data_only: *is_data_only }
+            Work::Sync { fd, is_data_only } => {
+                Call::Sync { fd: fd.as_raw_fd(), is_data_only: *is_data_only }
             }
-            Work::Reserve { descriptor, bytes } => Call::Reserve(descriptor.as_raw_fd(), *bytes),
-            Work::Truncate { descriptor, bytes } => Call::Truncate(descriptor.as_raw_fd(), *bytes),
+            Work::Reserve { fd, bytes } => Call::Reserve(fd.as_raw_fd(), *bytes),
+            Work::Truncate { fd, bytes } => Call::Truncate(fd.as_raw_fd(), *bytes),
             Work::Open { directory, name, flags, .. } => {
                 Call::Open(directory.as_raw_fd(), name.as_ptr(), flags.bits().cast_signed())
             }
             Work::Unlink { directory, name } => Call::Unlink(directory.as_raw_fd(), name.as_ptr()),
-            Work::Close { descriptor } => {
-                Call::Close(descriptor.as_ref().expect("the descriptor is still open").as_raw_fd())
+            Work::Close { fd } => {
+                Call::Close(fd.as_ref().expect("the descriptor is still open").as_raw_fd())
             }
         }
     }
@@ -160,28 +156,19 @@ impl Job {
     /// `result` must be the kernel's result for this job's [`Job::call`], and must be passed only
     /// once.
     unsafe fn on_result(&mut self, result: i32) -> Option<io::Result<()>> {
-        if let Work::Close { descriptor } = &mut self.work {
+        if let Work::Close { fd } = &mut self.work {
             // The kernel closes the descriptor even on error, unless the close was cancelled before
             // it started.
             if result != -libc::ECANCELED {
-                let _ = descriptor.take().map(IntoRawFd::into_raw_fd);
+                let _ = fd.take().map(IntoRawFd::into_raw_fd);
             }
             return Some(Ok(()));
         }
-        match usize::try_from(result) {
-            // SAFETY: guaranteed by the caller.
-            Ok(count) => unsafe { self.on_success(result, count) },
-            Err(_) if result == -libc::EINTR || result == -libc::EAGAIN => None,
-            Err(_) => Some(Err(io::Error::from_raw_os_error(-result))),
-        }
-    }
-
-    /// The success case of [`Job::on_result`].
-    ///
-    /// # Safety
-    ///
-    /// The same requirements as for `on_result` apply.
-    unsafe fn on_success(&mut self, result: i32, count: usize) -> Option<io::Result<()>> {
+        let count = match usize::try_from(result) {
+            Ok(count) => count,
+            Err(_) if result == -libc::EINTR || result == -libc::EAGAIN => return None,
+            Err(_) => return Some(Err(io::Error::from_raw_os_error(-result))),
+        };
         match &mut self.work {
             Work::Read { buffer, .. } => {
                 let end = advance_transfer(&mut self.transferred_len, count, buffer.len());
@@ -205,8 +192,8 @@ impl Job {
             Work::Sync { .. }
             | Work::Reserve { .. }
             | Work::Truncate { .. }
-            | Work::Unlink { .. } => Some(Ok(())),
-            Work::Close { .. } => panic!("a close is handled by the caller"),
+            | Work::Unlink { .. }
+            | Work::Close { .. } => Some(Ok(())),
         }
     }
 }
@@ -306,7 +293,7 @@ impl JobTable {
     /// The kernel must have completed the operation of `token` with `result`, and the completion
     /// must be passed only once.
     unsafe fn complete(&mut self, token: u64, result: i32) {
-        let slot = u32::try_from(token & u64::from(u32::MAX)).expect("the token is masked");
+        let slot = token as u32; // The upper half is the generation.
         let entry = self.slots.get_mut(slot as usize).expect("the token was issued by this table");
         assert_eq!(u64::from(entry.generation), token >> 32, "an operation completes only once");
         let job = entry.job.as_mut().expect("an operation completes only once");
@@ -338,7 +325,6 @@ impl Drop for JobTable {
     }
 }
 
-/// The port's private ring.
 struct PrivateRing {
     uring: IoUring,
     in_flight: usize,
@@ -395,21 +381,14 @@ struct PortState {
     // still in flight.
     driver: RefCell<Option<PrivateRing>>,
     workers: Option<RefCell<Workers>>,
-    /// True if the port runs without a private ring.
     is_ringless: Cell<bool>,
     table: RefCell<JobTable>,
 }
 
 /// A shared handle to the I/O operations of a core's disks. Each disk holds one, as does the core's
 /// event loop.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct IoPort(Rc<PortState>);
-
-impl Default for IoPort {
-    fn default() -> Self {
-        Self::new()
-    }
-}
 
 impl fmt::Debug for IoPort {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -421,11 +400,11 @@ impl IoPort {
     /// Creates a port with no operations.
     #[must_use]
     pub fn new() -> Self {
-        Self(Rc::default())
+        Self::default()
     }
 
     /// Creates a port that uses worker threads instead of io_uring; see [`IoPort::run_threads`].
-    /// Each completion is signalled by a write to the eventfd `bell`.
+    /// Each completion is signalled by a write to `eventfd`.
     #[must_use]
     pub fn with_threads(bell: OwnedFd) -> Self {
         let workers = Some(RefCell::new(Workers::new(bell)));
@@ -438,7 +417,7 @@ impl IoPort {
         let Some(workers) = &self.0.workers else { return };
         let mut table = self.0.table.borrow_mut();
         while let Some((token, call)) = table.next_call() {
-            // SAFETY: the table keeps the call's memory alive until `reap_threads` reports the
+            // SAFETY: the table keeps the call's memory alive until `reap_workers` reports the
             // completion, and otherwise leaks it.
             unsafe { workers.borrow_mut().start(token, call, table.in_flight) };
         }
@@ -447,8 +426,8 @@ impl IoPort {
     /// Handles the operations that the worker threads have completed.
     #[inline]
     pub fn reap_threads(&self) {
-        while let Some((token, result)) = self.0.workers.as_ref().and_then(|it| it.borrow().poll())
-        {
+        let Some(workers) = &self.0.workers else { return };
+        while let Some((token, result)) = workers.borrow().poll() {
             // SAFETY: the workers receive only this port's calls, and report each completion once.
             unsafe { self.complete(token, result) };
         }
@@ -511,11 +490,8 @@ impl IoPort {
         }
         let idle_error = || io::Error::other("cannot wait for I/O: no operation is in flight");
         let Some(driver) = &mut *driver else {
-            return if self.0.table.borrow_mut().execute_all() || !wait {
-                Ok(())
-            } else {
-                Err(idle_error())
-            };
+            let had_work = self.0.table.borrow_mut().execute_all();
+            return if wait && !had_work { Err(idle_error()) } else { Ok(()) };
         };
         driver.fill(&mut self.0.table.borrow_mut());
         if wait && driver.in_flight == 0 {

@@ -21,17 +21,21 @@ impl World {
     }
 
     fn write(&self, len: usize, durable: Option<SyncMethod>) -> Work {
-        let descriptor = Rc::clone(&self.file);
-        Work::Write { descriptor, offset: 0, buffer: zeroed(len), durable }
+        let fd = Rc::clone(&self.file);
+        Work::Write { fd, offset: 0, buffer: zeroed(len), durable }
     }
 
     fn read(&self, len: usize) -> Work {
-        let descriptor = Rc::clone(&self.file);
-        Work::Read { descriptor, offset: 0, buffer: zeroed(len) }
+        let fd = Rc::clone(&self.file);
+        Work::Read { fd, offset: 0, buffer: zeroed(len) }
     }
 
     fn next(&self) -> Submission {
         self.port.next_submission().unwrap()
+    }
+
+    fn complete_next(&self, result: i32) -> Option<CompletedWork> {
+        self.complete(self.next().token, result)
     }
 
     /// Reports the completion of an operation, and returns what is delivered to the disk's inbox.
@@ -43,15 +47,14 @@ impl World {
     }
 }
 
-/// The caller's own ring can execute the port's submissions.
 #[test]
 fn callers_ring_runs_the_ports_operations() {
     let world = World::new();
     let mut buffer = zeroed(8192);
     buffer.fill(7);
-    let descriptor = Rc::clone(&world.file);
+    let fd = Rc::clone(&world.file);
     let durable = Some(SyncMethod::Fdatasync);
-    world.start(1, Work::Write { descriptor, offset: 4096, buffer, durable });
+    world.start(1, Work::Write { fd, offset: 4096, buffer, durable });
     let mut uring = IoUring::new(8).unwrap();
     let mut submission_count = 0;
     while let Some(Submission { entry, token }) = world.port.next_submission() {
@@ -64,7 +67,7 @@ fn callers_ring_runs_the_ports_operations() {
         unsafe { world.port.complete(completion.user_data() >> 8, completion.result()) };
         submission_count += 1;
     }
-    assert_eq!(submission_count, 2, "a write and a sync behind it");
+    assert_eq!(submission_count, 2, "a write followed by a sync");
     let completed = world.inbox.borrow_mut().pop_front().unwrap();
     completed.result.unwrap();
     assert_eq!(completed.tag, 1);
@@ -73,7 +76,6 @@ fn callers_ring_runs_the_ports_operations() {
     assert_eq!(bytes, [7; 8192]);
 }
 
-/// A short transfer resumes at a sector boundary.
 #[test]
 fn short_transfer_resumes_at_a_sector() {
     let world = World::new();
@@ -82,8 +84,7 @@ fn short_transfer_resumes_at_a_sector() {
     assert!(world.port.next_submission().is_none());
     assert!(world.complete(first.token, 1000).is_none());
     assert!(world.port.has_submissions());
-    let second = world.next();
-    assert!(world.complete(second.token, 8192 - 512).unwrap().result.is_ok());
+    assert!(world.complete_next(8192 - 512).unwrap().result.is_ok());
 }
 
 #[test]
@@ -91,11 +92,9 @@ fn interruptions_are_retried_but_failures_are_not() {
     let world = World::new();
     world.start(1, world.read(4096));
     for errno in [libc::EINTR, libc::EAGAIN] {
-        let token = world.next().token;
-        assert!(world.complete(token, -errno).is_none());
+        assert!(world.complete_next(-errno).is_none());
     }
-    let token = world.next().token;
-    let completed = world.complete(token, -libc::EIO).unwrap();
+    let completed = world.complete_next(-libc::EIO).unwrap();
     assert_eq!(completed.result.unwrap_err().raw_os_error(), Some(libc::EIO));
     assert!(!world.port.has_submissions());
 }
@@ -104,11 +103,8 @@ fn interruptions_are_retried_but_failures_are_not() {
 fn failed_sync_fails_its_write() {
     let world = World::new();
     world.start(1, world.write(4096, Some(SyncMethod::Fdatasync)));
-    let token = world.next().token;
-    assert!(world.complete(token, 4096).is_none());
-    let token = world.next().token;
-    let completed = world.complete(token, -libc::EIO).unwrap();
-    assert!(completed.result.is_err());
+    assert!(world.complete_next(4096).is_none());
+    assert!(world.complete_next(-libc::EIO).unwrap().result.is_err());
     assert!(!world.port.has_submissions());
 }
 
@@ -116,12 +112,10 @@ fn failed_sync_fails_its_write() {
 fn empty_transfer_ends_the_operation() {
     let world = World::new();
     world.start(1, world.read(4096));
-    let token = world.next().token;
-    let completed = world.complete(token, 0).unwrap();
+    let completed = world.complete_next(0).unwrap();
     assert_eq!(completed.result.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     world.start(2, world.write(4096, None));
-    let token = world.next().token;
-    let completed = world.complete(token, 100).unwrap();
+    let completed = world.complete_next(100).unwrap();
     assert_eq!(completed.result.unwrap_err().kind(), io::ErrorKind::WriteZero);
 }
 
@@ -131,9 +125,9 @@ fn dropped_port_frees_nothing_that_kernel_may_use() {
     world.start(1, world.read(4096));
     world.start(2, world.read(4096));
     let file = Rc::downgrade(&world.file);
-    let _with_the_kernel = world.next();
+    let _in_flight = world.next();
     drop(world);
-    assert_eq!(file.strong_count(), 1, "the one in flight holds its file, the other is gone");
+    assert_eq!(file.strong_count(), 1, "only the submitted job is leaked");
 }
 
 #[test]
@@ -145,7 +139,7 @@ fn token_completes_only_once() {
     world.complete(token, 4096);
     world.start(2, world.read(4096));
     let next = world.next();
-    assert_ne!(token, next.token, "a slot used again has another token");
+    assert_ne!(token, next.token, "a reused slot has a new token");
     world.complete(token, 4096);
 }
 

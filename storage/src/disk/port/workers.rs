@@ -5,6 +5,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
+use rustix::thread::{sched_getaffinity, sched_setaffinity};
 
 use super::call::Call;
 
@@ -35,33 +36,30 @@ impl Workers {
     /// The requirements of [`Call::execute`] must hold until [`Workers::poll`] returns the token,
     /// or indefinitely if the pool is dropped before that.
     pub(super) unsafe fn start(&mut self, token: u64, call: Call, in_flight: usize) {
-        let execute_and_notify =
-            |results: &Sender<_>, bell: &OwnedFd, (token, call): (u64, Call)| {
-                // SAFETY: guaranteed by the caller. Both notifications fail only if the receiver is
-                // gone.
-                let _ = results.send((token, unsafe { call.execute() }));
-                let _ = rustix::io::write(bell, &1_u64.to_ne_bytes());
-            };
+        let execute = |results: &Sender<_>, bell: &OwnedFd, (token, call): (u64, Call)| {
+            // SAFETY: guaranteed by the caller. Both notifications fail only if the receiver is
+            // gone.
+            let _ = results.send((token, unsafe { call.execute() }));
+            let _ = rustix::io::write(bell, &1_u64.to_ne_bytes());
+        };
         if self.thread_count < in_flight.min(THREAD_COUNT_MAX) {
-            let (calls, results, bell) =
-                (self.calls.1.clone(), self.results.0.clone(), Arc::clone(&self.bell));
-            let thread =
-                std::thread::Builder::new().name("gridkv-disk".to_owned()).spawn(move || {
-                    // Undo the CPU affinity inherited from the pinned core thread.
-                    if let Ok(mask) =
-                        rustix::thread::sched_getaffinity(Some(rustix::process::getpid()))
-                    {
-                        let _ = rustix::thread::sched_setaffinity(None, &mask);
-                    }
-                    calls.iter().for_each(|call| execute_and_notify(&results, &bell, call));
-                });
+            let calls = self.calls.1.clone();
+            let results = self.results.0.clone();
+            let bell = Arc::clone(&self.bell);
+            let thread = std::thread::Builder::new().name("gridkv-disk".into()).spawn(move || {
+                // Undo the CPU affinity inherited from the pinned core thread.
+                if let Ok(mask) = sched_getaffinity(Some(rustix::process::getpid())) {
+                    let _ = sched_setaffinity(None, &mask);
+                }
+                calls.iter().for_each(|call| execute(&results, &bell, call));
+            });
             self.thread_count += usize::from(thread.is_ok());
         }
         if self.thread_count == 0 {
             // No thread could be spawned, so execute the call inline.
-            return execute_and_notify(&self.results.0, &self.bell, (token, call));
+            return execute(&self.results.0, &self.bell, (token, call));
         }
-        self.calls.0.send((token, call)).expect("a receiver is kept");
+        self.calls.0.send((token, call)).expect("the pool holds a receiver");
     }
 
     /// Returns the token and the result of a completed call.

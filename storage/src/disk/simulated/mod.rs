@@ -40,7 +40,7 @@ use fastrand::Rng;
 use rustix::io::Errno;
 
 use self::file::File;
-use self::world::{DiskState, Interruption};
+use self::world::{DiskState, Interruption, to_usize};
 use super::{Buffer, Completion, Disk, FileId, Op, OpId};
 
 /// The faults to inject. Probabilities are per operation, from 0 to 1.
@@ -232,14 +232,10 @@ impl SimulatedDisk {
         self.epoch.set(world.epoch);
     }
 
-    /// Flips one bit of a file.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the file or the bit does not exist.
+    /// Flips one bit of a file. Panics if the file or the bit does not exist.
     pub fn flip_bit(&self, file: FileId, offset: u64, bit: u8) {
         assert!(bit < 8);
-        self.with_file(file, |it| it.flip(index(offset), bit));
+        self.file_mut(file).flip(to_usize(offset), bit);
     }
 
     /// Flips a random bit and returns its file and byte offset, or `None` if the disk holds no
@@ -247,7 +243,7 @@ impl SimulatedDisk {
     pub fn flip_random_bit(&self, rng: &mut Rng) -> Option<(FileId, u64)> {
         let files = self.files();
         let total_bytes: u64 = files.iter().map(|(_, bytes)| bytes).sum();
-        let mut at = if total_bytes == 0 { return None } else { rng.u64(..total_bytes) };
+        let mut at = (total_bytes > 0).then(|| rng.u64(..total_bytes))?;
         for (file, bytes) in files {
             if at < bytes {
                 self.flip_bit(file, at, rng.u8(..8));
@@ -258,26 +254,16 @@ impl SimulatedDisk {
         None
     }
 
-    /// Truncates a file or extends it with zeros. This makes the entire file durable.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the file does not exist.
+    /// Truncates an existing file or extends it with zeros. This makes the entire file durable.
     pub fn truncate(&self, file: FileId, len: u64) {
-        self.with_file(file, |it| it.resize(index(len)));
+        self.file_mut(file).resize(to_usize(len));
     }
 
-    /// Overwrites bytes of a file. This makes the entire file durable.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the file does not exist or the range extends past its end.
+    /// Overwrites bytes, which must lie within the file. This makes the entire file durable.
     pub fn corrupt(&self, file: FileId, offset: u64, bytes: &[u8]) {
-        self.with_file(file, |it| {
-            let mut all = it.visible();
-            all[index(offset)..][..bytes.len()].copy_from_slice(bytes);
-            *it = File::new(all);
-        });
+        let mut contents = self.file_mut(file).visible();
+        contents[to_usize(offset)..][..bytes.len()].copy_from_slice(bytes);
+        self.put(file, contents);
     }
 
     /// Creates or replaces a file with this durable content.
@@ -296,9 +282,8 @@ impl SimulatedDisk {
         self.world.borrow().files.get(&file).map(File::visible)
     }
 
-    fn with_file(&self, file: FileId, change: impl FnOnce(&mut File)) {
-        let mut world = self.world.borrow_mut();
-        change(world.files.get_mut(&file).expect("the file exists"));
+    fn file_mut(&self, file: FileId) -> RefMut<'_, File> {
+        RefMut::map(self.world.borrow_mut(), |it| it.files.get_mut(&file).expect("the file exists"))
     }
 
     /// Returns the shared state if this handle belongs to the current epoch.
@@ -306,10 +291,6 @@ impl SimulatedDisk {
         let world = self.world.borrow_mut();
         (world.epoch == self.epoch.get()).then_some(world)
     }
-}
-
-fn index(offset: u64) -> usize {
-    usize::try_from(offset).expect("a simulated file fits into memory")
 }
 
 impl Disk for SimulatedDisk {

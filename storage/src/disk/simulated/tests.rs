@@ -1,52 +1,17 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::disk::contract::{self, BLOCK, FILE, create, done, read, run, wait_all, write};
 use crate::disk::{BLOCK_BYTES, zeroed};
 
-const FILE: FileId = FileId(1);
-const BLOCK: u64 = BLOCK_BYTES as u64;
 const SEED_COUNT: u64 = 200;
-
-fn filled(block_count: usize, byte: u8) -> Buffer {
-    let mut buffer = zeroed(block_count * BLOCK_BYTES);
-    buffer.fill(byte);
-    buffer
-}
-
-fn write(block: u64, buffer: Buffer, is_durable: bool) -> Op {
-    Op::Write { file: FILE, offset: block * BLOCK, buffer, is_durable }
-}
-
-fn read(block: u64, block_count: usize) -> Op {
-    Op::Read { file: FILE, offset: block * BLOCK, buffer: zeroed(block_count * BLOCK_BYTES) }
-}
-
-fn create(block_count: u64) -> Op {
-    Op::Create { file: FILE, bytes: block_count * BLOCK, is_written: true }
-}
-
 const SYNC: Op = Op::Sync { file: FILE };
 const DELETE: Op = Op::Delete { file: FILE };
-
-/// Runs one operation while no other is in flight.
-fn run(disk: &mut SimulatedDisk, op: Op) -> Completion {
-    let id = disk.start(op);
-    disk.wait().unwrap();
-    let completion = disk.poll().unwrap();
-    assert_eq!(completion.id, id);
-    completion
-}
-
-fn done(disk: &mut SimulatedDisk, op: Op) -> Option<Buffer> {
-    let completion = run(disk, op);
-    completion.result.unwrap();
-    completion.buffer
-}
 
 /// Returns a disk with one file of `block_count` blocks.
 fn disk(seed: u64, block_count: u64) -> SimulatedDisk {
     let mut disk = SimulatedDisk::new(seed, Faults::NONE);
-    done(&mut disk, create(block_count));
+    done(&mut disk, create(block_count, true));
     disk
 }
 
@@ -64,8 +29,7 @@ fn operations_complete_in_any_order() {
     let mut orders = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 4);
-        let ids: Vec<OpId> =
-            (0..3).map(|block| disk.start(write(block, filled(1, 1), false))).collect();
+        let ids: Vec<OpId> = (0..3).map(|block| disk.start(write(block, 1, 1, false))).collect();
         let mut order = Vec::new();
         while order.len() < 3 {
             if let Some(completion) = disk.poll() {
@@ -96,8 +60,8 @@ fn waiting_for_nothing_is_refused() {
 fn read_sees_completed_writes() {
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 4);
-        done(&mut disk, write(1, filled(2, 7), false));
-        done(&mut disk, write(2, filled(1, 8), true));
+        done(&mut disk, write(1, 2, 7, false));
+        done(&mut disk, write(2, 1, 8, true));
         let bytes = done(&mut disk, read(0, 4)).unwrap();
         let seen: Vec<u8> = bytes.chunks(BLOCK_BYTES).map(|it| it[0]).collect();
         assert_eq!(seen, [0, 7, 8, 0]);
@@ -107,13 +71,12 @@ fn read_sees_completed_writes() {
     }
 }
 
-/// A read may see some blocks of an in-flight write.
 #[test]
 fn read_may_see_a_partial_write() {
     let mut seen = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 2);
-        disk.start(write(0, filled(2, 5), true));
+        disk.start(write(0, 2, 5, true));
         let mut buffer = zeroed(2 * BLOCK_BYTES);
         disk.read_now(FILE, 0, &mut buffer).unwrap();
         seen.insert((buffer[0], buffer[BLOCK_BYTES]));
@@ -121,13 +84,12 @@ fn read_may_see_a_partial_write() {
     assert_eq!(seen, BTreeSet::from([(0, 0), (0, 5), (5, 0), (5, 5)]));
 }
 
-/// A crash keeps, loses or tears each block of a completed but unsynced write.
 #[test]
 fn unsynced_write_is_kept_lost_or_torn() {
     let (mut kept, mut lost, mut torn) = (0, 0, 0);
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 8);
-        done(&mut disk, write(0, filled(8, 3), false));
+        done(&mut disk, write(0, 8, 3, false));
         assert_eq!(first_bytes(&disk), [3; 8]);
         disk.crash();
         for block in disk.bytes(FILE).unwrap().chunks(BLOCK_BYTES) {
@@ -148,14 +110,13 @@ fn unsynced_write_is_kept_lost_or_torn() {
     assert!(torn > 100);
 }
 
-/// After a crash, a block that was written twice may hold the data of either write.
 #[test]
 fn rewritten_block_may_show_either_write() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
-        done(&mut disk, write(0, filled(1, 1), false));
-        done(&mut disk, write(0, filled(1, 2), false));
+        done(&mut disk, write(0, 1, 1, false));
+        done(&mut disk, write(0, 1, 2, false));
         disk.crash();
         let bytes = disk.bytes(FILE).unwrap();
         if bytes.iter().all(|it| *it == bytes[0]) {
@@ -170,16 +131,10 @@ fn sync_covers_writes_completed_before_it() {
     let mut later_was_lost = false;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 2);
-        done(&mut disk, write(0, filled(1, 1), false));
+        done(&mut disk, write(0, 1, 1, false));
         let sync = disk.start(SYNC);
-        let later = disk.start(write(1, filled(1, 2), false));
-        let mut open = BTreeSet::from([sync, later]);
-        while !open.is_empty() {
-            if let Some(completion) = disk.poll() {
-                completion.result.unwrap();
-                open.remove(&completion.id);
-            }
-        }
+        let later = disk.start(write(1, 1, 2, false));
+        assert!(wait_all(&mut disk, &[sync, later]).values().all(|it| it.result.is_ok()));
         disk.crash();
         assert!(disk.bytes(FILE).unwrap()[..BLOCK_BYTES].iter().all(|it| *it == 1));
         later_was_lost |= first_bytes(&disk)[1] == 0;
@@ -193,9 +148,9 @@ fn sync_keeps_its_version_of_rewritten_block() {
     let mut outcomes = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
-        done(&mut disk, write(0, filled(1, 1), false));
+        done(&mut disk, write(0, 1, 1, false));
         disk.start(SYNC);
-        disk.start(write(0, filled(1, 2), false));
+        disk.start(write(0, 1, 2, false));
         while disk.in_flight_count() > 0 {
             disk.poll();
         }
@@ -210,8 +165,8 @@ fn durable_write_makes_itself_durable_and_nothing_else() {
     let mut neighbour_was_lost = false;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 2);
-        done(&mut disk, write(0, filled(1, 1), false));
-        done(&mut disk, write(1, filled(1, 2), true));
+        done(&mut disk, write(0, 1, 1, false));
+        done(&mut disk, write(1, 1, 2, true));
         disk.crash();
         assert!(disk.bytes(FILE).unwrap()[BLOCK_BYTES..].iter().all(|it| *it == 2));
         neighbour_was_lost |= first_bytes(&disk)[0] == 0;
@@ -224,7 +179,7 @@ fn crash_tears_in_flight_writes_by_sectors() {
     let mut mixed = 0;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
-        disk.start(write(0, filled(1, 9), true));
+        disk.start(write(0, 1, 9, true));
         disk.crash();
         let bytes = disk.bytes(FILE).unwrap();
         for sector in bytes.chunks(512) {
@@ -240,13 +195,13 @@ fn crash_tears_in_flight_writes_by_sectors() {
 fn crash_drops_in_flight_operations() {
     let mut disk = disk(3, 1);
     let mut store = disk.clone();
-    store.start(write(0, filled(1, 9), true));
+    store.start(write(0, 1, 9, true));
     disk.crash();
     assert!(disk.wait().is_err());
     assert!(disk.poll().is_none());
     // The store from before the crash has no effect.
     let before = disk.bytes(FILE);
-    store.start(write(0, filled(1, 4), true));
+    store.start(write(0, 1, 4, true));
     store.start(DELETE);
     assert!(store.wait().is_err());
     assert!(store.poll().is_none());
@@ -255,17 +210,16 @@ fn crash_drops_in_flight_operations() {
     assert_eq!(disk.bytes(FILE), before);
     // A handle cloned after the crash works.
     let mut next = disk.clone();
-    done(&mut next, write(0, filled(1, 4), true));
+    done(&mut next, write(0, 1, 4, true));
     assert_eq!(first_bytes(&disk), [4]);
 }
 
-/// After a crash, a file that was being created may be absent, short or complete.
 #[test]
 fn crash_leaves_new_file_absent_short_or_whole() {
     let mut lengths = BTreeSet::new();
     for seed in 0..SEED_COUNT {
         let mut disk = SimulatedDisk::new(seed, Faults::NONE);
-        disk.start(create(2));
+        disk.start(create(2, true));
         assert_eq!(disk.files(), []);
         disk.crash();
         lengths.insert(disk.files().first().map(|(_, bytes)| *bytes));
@@ -274,7 +228,6 @@ fn crash_leaves_new_file_absent_short_or_whole() {
     assert_eq!(lengths, BTreeSet::from([None, Some(0), Some(BLOCK), Some(2 * BLOCK)]));
 }
 
-/// A crash may undo an in-flight removal, but never a completed one.
 #[test]
 fn crash_undoes_only_unfinished_removals() {
     let mut outcomes = BTreeSet::new();
@@ -292,12 +245,11 @@ fn crash_undoes_only_unfinished_removals() {
     assert_eq!(outcomes, BTreeSet::from([0, 1]));
 }
 
-/// A file that replaces another is zeroed and durable.
 #[test]
 fn replaced_file_is_empty_and_durable() {
     let mut disk = disk(5, 1);
-    done(&mut disk, write(0, filled(1, 9), true));
-    done(&mut disk, create(3));
+    done(&mut disk, write(0, 1, 9, true));
+    done(&mut disk, create(3, true));
     disk.crash();
     assert_eq!(disk.files(), [(FILE, 3 * BLOCK)]);
     assert_eq!(first_bytes(&disk), [0; 3]);
@@ -306,38 +258,24 @@ fn replaced_file_is_empty_and_durable() {
 #[test]
 fn operations_on_a_missing_file_fail() {
     let mut disk = SimulatedDisk::new(1, Faults::NONE);
-    for op in [read(0, 1), write(0, filled(1, 1), false), SYNC, DELETE] {
+    for op in [read(0, 1), write(0, 1, 1, false), SYNC, DELETE] {
         assert_eq!(error_of(&run(&mut disk, op)), Some(libc::ENOENT));
     }
-    done(&mut disk, create(1));
+    done(&mut disk, create(1, true));
     let late = run(&mut disk, read(1, 1));
     assert_eq!(late.result.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     // Operations fail while the file is still being created or is already being removed.
-    disk.start(DELETE);
-    let refused = disk.start(SYNC);
-    loop {
-        let Some(completion) = disk.poll() else { continue };
-        if completion.id == refused {
-            assert_eq!(error_of(&completion), Some(libc::ENOENT));
-            break;
-        }
-    }
+    let ids = [disk.start(DELETE), disk.start(SYNC)];
+    assert_eq!(error_of(&wait_all(&mut disk, &ids)[&ids[1]]), Some(libc::ENOENT));
 }
 
-/// A read submitted before its file was removed succeeds.
 #[test]
 fn read_outlives_removal_of_its_file() {
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
-        done(&mut disk, write(0, filled(1, 6), false));
-        let reading = disk.start(read(0, 1));
-        disk.start(DELETE);
-        while disk.in_flight_count() > 0 {
-            let Some(completion) = disk.poll() else { continue };
-            if completion.id == reading {
-                assert_eq!(completion.buffer.unwrap()[0], 6);
-            }
-        }
+        done(&mut disk, write(0, 1, 6, false));
+        let ids = [disk.start(read(0, 1)), disk.start(DELETE)];
+        assert_eq!(wait_all(&mut disk, &ids)[&ids[0]].buffer.as_ref().unwrap()[0], 6);
     }
 }
 
@@ -347,7 +285,7 @@ fn failed_sync_loses_its_blocks_permanently() {
     let mut lost = 0;
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 8);
-        done(&mut disk, write(0, filled(8, 4), false));
+        done(&mut disk, write(0, 8, 4, false));
         disk.set_faults(Faults { sync_failure: 1.0, ..Faults::NONE });
         assert_eq!(error_of(&run(&mut disk, SYNC)), Some(libc::EIO));
         disk.set_faults(Faults::NONE);
@@ -373,7 +311,7 @@ fn failed_write_may_be_partially_applied() {
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 1);
         disk.set_faults(faults[usize::from(seed % 2 == 0)]);
-        let failed = run(&mut disk, write(0, filled(1, 4), true));
+        let failed = run(&mut disk, write(0, 1, 4, true));
         assert_eq!(error_of(&failed), Some(libc::EIO));
         assert!(failed.buffer.is_some());
         assert_eq!(disk.counts().failed_write_count, 1);
@@ -395,17 +333,16 @@ fn read_failures_are_injected() {
     assert_eq!(disk.counts().failed_read_count, 2);
 }
 
-/// Creating a file that does not fit fails and leaves no file.
 #[test]
 fn file_without_space_is_refused() {
     let mut disk = disk(1, 2);
     disk.set_faults(Faults { capacity_bytes: Some(3 * BLOCK), ..Faults::NONE });
-    let other = FileId(2);
-    let refused = run(&mut disk, Op::Create { file: other, bytes: 2 * BLOCK, is_written: false });
+    let other = FileId(FILE.0 + 1);
+    let refused = run(&mut disk, Op::Create { file: other, bytes: 2 * BLOCK, write_zeros: false });
     assert_eq!(error_of(&refused), Some(libc::ENOSPC));
     assert_eq!(disk.counts().full_count, 1);
     assert_eq!(disk.files(), [(FILE, 2 * BLOCK)]);
-    done(&mut disk, Op::Create { file: other, bytes: BLOCK, is_written: false });
+    done(&mut disk, Op::Create { file: other, bytes: BLOCK, write_zeros: false });
     assert_eq!(disk.files(), [(FILE, 2 * BLOCK), (other, BLOCK)]);
 }
 
@@ -426,14 +363,13 @@ fn slow_operation_takes_many_polls() {
     assert_eq!(disk.counts().slow_count, 10);
 }
 
-/// Killing the process preserves written data, whether or not it is durable.
 #[test]
 fn killed_process_keeps_unsynced_writes() {
     let (mut in_flight_seen, mut lost_later) = (false, false);
     for seed in 0..SEED_COUNT {
         let mut disk = disk(seed, 2);
-        done(&mut disk, write(0, filled(1, 1), false));
-        disk.start(write(1, filled(1, 2), true));
+        done(&mut disk, write(0, 1, 1, false));
+        disk.start(write(1, 1, 2, true));
         disk.kill();
         assert!(disk.wait().is_err());
         assert_eq!(first_bytes(&disk)[0], 1);
@@ -448,7 +384,7 @@ fn killed_process_keeps_unsynced_writes() {
 #[test]
 fn damage_is_seen_by_reads_and_survives_crash() {
     let mut disk = disk(1, 2);
-    done(&mut disk, write(0, filled(1, 0xf0), false));
+    done(&mut disk, write(0, 1, 0xf0, false));
     disk.flip_bit(FILE, 5, 0);
     assert_eq!(done(&mut disk, read(0, 1)).unwrap()[5], 0xf1);
     done(&mut disk, SYNC);
@@ -462,17 +398,16 @@ fn damage_is_seen_by_reads_and_survives_crash() {
     assert_eq!(&after[BLOCK_BYTES..], b"astray");
     assert_eq!(disk.files(), [(FILE, BLOCK + 6)]);
     if at < BLOCK {
-        assert_eq!((before[index(at)] ^ after[index(at)]).count_ones(), 1);
+        assert_eq!((before[to_usize(at)] ^ after[to_usize(at)]).count_ones(), 1);
     }
     assert_eq!(SimulatedDisk::new(1, Faults::NONE).flip_random_bit(&mut Rng::with_seed(1)), None);
 }
 
-/// An image contains the durable data and recreates the same disk.
 #[test]
 fn image_reproduces_the_durable_disk() {
     let mut disk = disk(1, 2);
-    done(&mut disk, write(0, filled(1, 1), true));
-    done(&mut disk, write(1, filled(1, 2), false));
+    done(&mut disk, write(0, 1, 1, true));
+    done(&mut disk, write(1, 1, 2, false));
     let image = disk.snapshot_image();
     let disks: Vec<SimulatedDisk> =
         (0..2).map(|seed| SimulatedDisk::from_image(seed, Faults::NONE, &image)).collect();
@@ -481,8 +416,8 @@ fn image_reproduces_the_durable_disk() {
         assert_eq!(first_bytes(copy), [1, 0]);
     }
     disks[0].remove(FILE);
-    disks[0].put(FileId(7), vec![1; 10]);
-    assert_eq!(disks[0].files(), [(FileId(7), 10)]);
+    disks[0].put(FileId(9), vec![1; 10]);
+    assert_eq!(disks[0].files(), [(FileId(9), 10)]);
     assert_eq!(disks[1].files(), [(FILE, 2 * BLOCK)]);
 }
 
@@ -503,7 +438,7 @@ fn random_run(seed: u64) -> (u64, Counts, Image) {
         let op = match rng.u8(..4) {
             0 => SYNC,
             1 => read(block, 2),
-            _ => write(block, filled(2, rng.u8(..)), rng.bool()),
+            _ => write(block, 2, rng.u8(..), rng.bool()),
         };
         disk.start(op);
         disk.poll();
@@ -535,18 +470,18 @@ fn same_seed_is_the_same_run() {
 fn create_during_read_panics() {
     let mut disk = disk(1, 1);
     disk.start(read(0, 1));
-    disk.start(create(1));
+    disk.start(create(1, true));
 }
 
 #[test]
 #[should_panic(expected = "must not extend its file")]
 fn write_past_end_of_file_panics() {
-    disk(1, 1).start(write(1, filled(1, 1), false));
+    disk(1, 1).start(write(1, 1, 1, false));
 }
 
 #[test]
 fn simulated_disk_satisfies_the_contract() {
     for seed in 0..20 {
-        crate::disk::contract::check(|| Box::new(SimulatedDisk::new(seed, Faults::NONE)));
+        contract::check(|| Box::new(SimulatedDisk::new(seed, Faults::NONE)));
     }
 }

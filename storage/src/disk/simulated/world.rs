@@ -23,7 +23,6 @@ const POLL_COUNT_MAX: u64 = 8;
 /// Maximum number of additional polls that a slow operation takes.
 const SLOW_POLL_COUNT_MAX: u64 = 1_000;
 
-/// An in-flight operation.
 struct InFlight {
     id: OpId,
     op: Op,
@@ -34,7 +33,6 @@ struct InFlight {
     is_filled: bool,
 }
 
-/// The cause of an interruption.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Interruption {
     /// The machine loses power.
@@ -161,10 +159,7 @@ impl DiskState {
         if let Some(rejection) = self.read_rejection(file, offset, buffer.len()) {
             return Err(rejection);
         }
-        if self.chance(self.faults.read_failure) {
-            self.counts.failed_read_count += 1;
-            return Err(Errno::IO.into());
-        }
+        self.maybe_fail_read()?;
         self.fill_buffer(file, offset, buffer);
         self.hash_values(&[u64::from(file.0), offset, xxh3_64(buffer)]);
         Ok(())
@@ -224,7 +219,6 @@ impl DiskState {
         }
     }
 
-    /// Schedules a loss of power after `polls` polls.
     pub(super) fn lose_power_after(&mut self, polls: u64) {
         self.power_lost_at = Some(self.now + polls);
     }
@@ -270,10 +264,7 @@ impl DiskState {
             }
             Op::Sync { file } => self.sync(*file, item.started_at),
             Op::Read { file, offset, buffer } => {
-                if self.chance(self.faults.read_failure) {
-                    self.counts.failed_read_count += 1;
-                    return Err(Errno::IO.into());
-                }
+                self.maybe_fail_read()?;
                 if !item.is_filled {
                     self.fill_buffer(*file, *offset, buffer);
                 }
@@ -288,10 +279,17 @@ impl DiskState {
         }
     }
 
+    fn maybe_fail_read(&mut self) -> io::Result<()> {
+        if self.chance(self.faults.read_failure) {
+            self.counts.failed_read_count += 1;
+            return Err(Errno::IO.into());
+        }
+        Ok(())
+    }
+
     fn create(&mut self, file: FileId, bytes: u64) -> io::Result<()> {
-        let others = self.files.iter().filter(|(id, _)| **id != file);
-        let used_bytes: u64 = others.map(|(_, item)| item.len() as u64).sum();
         self.files.remove(&file);
+        let used_bytes: u64 = self.files.values().map(|it| it.len() as u64).sum();
         if self.faults.capacity_bytes.is_some_and(|capacity| used_bytes + bytes > capacity) {
             self.counts.full_count += 1;
             return Err(Errno::NOSPC.into());
@@ -361,9 +359,7 @@ impl DiskState {
     /// Fills the buffers of reads that were submitted before their file was removed.
     fn fill_reads_of(&mut self, id: FileId) {
         let mut in_flight = std::mem::take(&mut self.in_flight);
-        for item in
-            in_flight.values_mut().filter(|item| item.rejection.is_none() && !item.is_filled)
-        {
+        for item in in_flight.values_mut().filter(|it| it.rejection.is_none() && !it.is_filled) {
             if let Op::Read { file, offset, buffer } = &mut item.op
                 && *file == id
             {
@@ -376,9 +372,7 @@ impl DiskState {
 
     /// Returns the in-flight operations on a file, excluding those already known to fail.
     fn operations_on(&self, file: FileId) -> impl Iterator<Item = &InFlight> {
-        self.in_flight
-            .values()
-            .filter(move |item| item.op.file() == file && item.rejection.is_none())
+        self.in_flight.values().filter(move |it| it.op.file() == file && it.rejection.is_none())
     }
 
     /// Returns the error for an operation that cannot succeed, in cases that are not a bug in the
@@ -395,8 +389,7 @@ impl DiskState {
 
     /// Returns `ENOENT` if the file does not exist, or is being created or removed.
     fn file_rejection(&self, file: FileId) -> Option<io::Error> {
-        let is_changing =
-            |item: &InFlight| matches!(item.op, Op::Create { .. } | Op::Delete { .. });
+        let is_changing = |it: &InFlight| matches!(it.op, Op::Create { .. } | Op::Delete { .. });
         let is_changing = self.operations_on(file).any(is_changing);
         (is_changing || !self.files.contains_key(&file)).then(|| Errno::NOENT.into())
     }
@@ -425,10 +418,10 @@ impl DiskState {
                 assert!(is_quiet, "cannot create a file with operations in flight");
             }
             Op::Delete { file } => {
-                let is_quiet =
-                    self.operations_on(*file).all(|item| matches!(item.op, Op::Read { .. }));
+                let only_reads =
+                    self.operations_on(*file).all(|it| matches!(it.op, Op::Read { .. }));
                 assert!(
-                    is_quiet,
+                    only_reads,
                     "cannot remove a file with operations other than reads in flight"
                 );
             }
@@ -486,6 +479,6 @@ impl DiskState {
     }
 }
 
-fn to_usize(value: u64) -> usize {
+pub(super) fn to_usize(value: u64) -> usize {
     usize::try_from(value).expect("a simulated file fits into memory")
 }

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::*;
 
 impl Run {
-    /// Writes several keys as one batch.
     pub(super) fn write_batch(&mut self) {
         let keys: BTreeSet<Vec<u8>> = (0..self.rng.u32(2..12)).map(|_| self.key()).collect();
         let mut written = Vec::new();
@@ -23,12 +22,9 @@ impl Run {
         self.tally.writes += 1;
         match self.store.admit(&mutations, self.now) {
             Ok(()) => self.store.apply_all(&mutations, self.now),
-            Err(Error::Busy(_)) => return self.tally.refused += 1,
-            Err(Error::DiskFull) => return self.tally.full += 1,
-            Err(Error::LogFailed) => return assert!(self.store.has_failed()),
             // Segments are small in these tests.
             Err(Error::TooLarge { .. }) => return self.tally.refused += 1,
-            Err(error) => panic!("{error}"),
+            Err(error) => return self.on_rejected(error),
         }
         let position = self.store.appended();
         self.batches.push((written[0].1.version, written.iter().map(|it| it.0.clone()).collect()));
@@ -38,8 +34,7 @@ impl Run {
         self.tally.batches += 1;
     }
 
-    /// Checks that each batch is present either completely or not at all, ignoring keys deleted
-    /// since.
+    /// Checks that each batch is present completely or not at all, ignoring keys deleted since.
     pub(super) fn check_batches(&mut self, found: &BTreeMap<Vec<u8>, Version>) {
         for (first, keys) in std::mem::take(&mut self.batches) {
             let versions: Vec<_> = keys.iter().filter_map(|key| found.get(key)).collect();

@@ -12,11 +12,11 @@ mod batches;
 mod purge;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use gridkv_cluster::{NodeId, Timestamp};
 
 use super::*;
-use crate::backend::OnDisk;
 use crate::backend::parts::*;
 use crate::contract;
 use crate::disk::{Faults, SharedSpace, SimulatedDisk};
@@ -33,12 +33,13 @@ struct Written {
     expires_at: Option<WallTime>,
 }
 
-/// The known states of a key: the last acknowledged one, unacknowledged ones that may have survived
-/// an earlier crash, and those written since.
+/// The states that a key may be in.
 #[derive(Clone, Debug, Default)]
 struct History {
     acknowledged: Option<Written>,
+    /// Unacknowledged writes that may have survived an earlier crash.
     maybe: Vec<Written>,
+    /// Writes since the last crash that are not durable yet.
     later: Vec<(LogPosition, Written)>,
 }
 
@@ -102,6 +103,7 @@ impl Tally {
     }
 }
 
+/// The store of one seed, and the model that it is checked against.
 struct Run {
     rng: Rng,
     disk: SimulatedDisk,
@@ -109,8 +111,7 @@ struct Run {
     setup: Setup,
     options: Options,
     model: BTreeMap<Vec<u8>, History>,
-    /// The highest durable promise, the highest that may have survived a crash, and those made
-    /// since.
+    /// The highest durable promise, the highest that may have survived a crash, and pending ones.
     promised: Version,
     promised_maybe: Version,
     promises: Vec<(LogPosition, Version)>,
@@ -145,7 +146,7 @@ impl Run {
         let options = Options { seed: rng.u64(..), ..contract::options(tombstones) };
         let disk = SimulatedDisk::new(rng.u64(..), Faults::NONE);
         let opened = FileStorage::open(disk.clone(), setup.clone(), &options, START);
-        let (store, _) = opened.expect("a sound disk is opened");
+        let (store, _) = opened.expect("an empty, fault-free disk can be opened");
         let flips = rng.u8(..10) == 0;
         Self {
             key_count: rng.u32(1..60),
@@ -183,7 +184,7 @@ impl Run {
             }
             if self.rng.bool() {
                 // Crash while a multi-block commit is in flight.
-                self.write_long();
+                self.write(4_000..12_000);
                 self.turn();
             }
             self.crash();
@@ -218,11 +219,11 @@ impl Run {
 
     fn step(&mut self) {
         match self.rng.u8(..20) {
-            0..9 => self.write(),
+            0..9 => self.write(0..self.value_bytes_max),
             9 => self.write_batch(),
             10..12 => self.delete(),
             12..15 => self.read(),
-            15..19 => self.ticks(),
+            15..19 => (0..self.rng.u32(1..12)).for_each(|_| self.turn()),
             _ => match self.rng.u8(..10) {
                 0 => self.clear(),
                 4 => self.forget(),
@@ -246,17 +247,8 @@ impl Run {
         }
     }
 
-    fn write_long(&mut self) {
-        let len = self.rng.usize(4_000..12_000);
-        self.write_with_len(len);
-    }
-
-    fn write(&mut self) {
-        let len = self.rng.usize(..self.value_bytes_max);
-        self.write_with_len(len);
-    }
-
-    fn write_with_len(&mut self, len: usize) {
+    fn write(&mut self, value_lens: Range<usize>) {
+        let len = self.rng.usize(value_lens);
         let key = self.key();
         let value: Vec<u8> = std::iter::repeat_with(|| self.rng.u8(..)).take(len).collect();
         let ttl = Duration::from_millis(self.rng.u64(1..500));
@@ -281,10 +273,16 @@ impl Run {
                 let position = self.store.appended();
                 self.model.entry(key).or_default().later.push((position, written));
             }
-            Err(Error::Busy(_)) => self.tally.refused += 1,
-            Err(Error::DiskFull) => self.tally.full += 1,
-            Err(Error::LogFailed) => assert!(self.store.has_failed()),
-            Err(error) => panic!("{error}"),
+            Err(error) => self.on_rejected(error),
+        }
+    }
+
+    fn on_rejected(&mut self, error: Error) {
+        match error {
+            Error::Busy(_) => self.tally.refused += 1,
+            Error::DiskFull => self.tally.full += 1,
+            Error::LogFailed => assert!(self.store.has_failed()),
+            Error::OutOfMemory { .. } | Error::TooLarge { .. } => panic!("{error}"),
         }
     }
 
@@ -306,18 +304,9 @@ impl Run {
         through.timestamp.0 -= self.rng.u64(..500);
         match self.store.promise(through) {
             Ok(()) => self.promises.push((self.store.appended(), through)),
-            Err(Error::Busy(_)) => self.tally.refused += 1,
-            Err(Error::DiskFull) => self.tally.full += 1,
-            Err(Error::LogFailed) => assert!(self.store.has_failed()),
-            Err(error) => panic!("{error}"),
+            Err(error) => self.on_rejected(error),
         }
         assert!(self.store.promised() >= self.promised);
-    }
-
-    fn ticks(&mut self) {
-        for _ in 0..self.rng.u32(1..12) {
-            self.turn();
-        }
     }
 
     fn turn(&mut self) {
@@ -342,27 +331,24 @@ impl Run {
         }
     }
 
-    /// Reads a key through the store, waiting for the disk. Returns `None` on a read error.
-    fn value(&mut self, key: &[u8]) -> Option<Option<(Version, Vec<u8>)>> {
+    /// Reads a key through the store, waiting for the disk.
+    fn value(&mut self, key: &[u8]) -> Result<Option<(Version, Vec<u8>)>, ReadError> {
         let token = contract::token_of(key);
+        let to_owned = |record: Record<'_>| (record.version, record.value.to_vec());
         loop {
             self.tally.reads += 1;
-            let found = self.store.get(token, key, self.now).record();
-            if let Ok(record) = found {
-                return Some(record.map(|record| (record.version, record.value.to_vec())));
+            if let Ok(record) = self.store.get(token, key, self.now).record() {
+                return Ok(record.map(to_owned));
             }
             self.tally.loads += 1;
             let ticket = self.store.load(token, key);
             let result = self.wait_for(ticket);
-            let record = self.store.get(token, key, self.now).record();
-            let found =
-                record.map(|record| record.map(|record| (record.version, record.value.to_vec())));
+            let found = self.store.get(token, key, self.now).record().map(|it| it.map(to_owned));
             self.store.release(ticket);
-            match (result, found) {
-                (Err(_), _) => return None,
-                (Ok(()), Ok(found)) => return Some(found),
-                // The record was relocated in the meantime.
-                (Ok(()), Err(OnDisk)) => {}
+            result?;
+            // A record that was relocated in the meantime must be loaded again.
+            if let Ok(found) = found {
+                return Ok(found);
             }
         }
     }
@@ -380,14 +366,13 @@ impl Run {
                 }
             }
         }
-        result.expect("the loop ends with one")
+        result.expect("the ticket is ready")
     }
 
     fn live(&self, written: Option<&Written>) -> Option<(Version, Vec<u8>)> {
         let written = written?;
         let value = written.value.as_ref()?;
-        let is_dead = written.expires_at.is_some_and(|at| at <= self.now);
-        (!is_dead).then(|| (written.version, value.clone()))
+        (!is_past(written.expires_at, self.now)).then(|| (written.version, value.clone()))
     }
 
     fn read(&mut self) {
@@ -396,7 +381,7 @@ impl Run {
         let found = self.value(&key);
         let history = self.model.entry(key.clone()).or_default().clone();
         let possible = history.possible();
-        if let Some(found) = found {
+        if let Ok(found) = found {
             let state = possible.iter().rev().find(|it| self.live(it.as_ref()) == found);
             let state = state.unwrap_or_else(|| {
                 let key = String::from_utf8_lossy(&key);
@@ -409,12 +394,12 @@ impl Run {
             }
         } else {
             let can_fail = self.disk.faults().read_failure > 0.0 || self.flips;
-            assert!(can_fail, "a read failed without a reason");
+            assert!(can_fail, "a read failed without an injected fault");
         }
     }
 
     fn crash(&mut self) {
-        let stats = self.store.log_stats().expect("it has a log");
+        let stats = self.store.log_stats().expect("a file store has a WAL");
         self.tally.compacted += stats.compacted_bytes;
         self.tally.failed_logs += stats.failed_count;
         self.tally.crashes += 1;
@@ -436,8 +421,7 @@ impl Run {
                 is_flipped |= self.disk.flip_random_bit(&mut self.rng).is_some();
             }
         }
-        let opened = self.reopen(is_flipped);
-        let (store, recovered) = match opened {
+        let (store, recovered) = match self.reopen(is_flipped) {
             Ok(opened) => opened,
             // The corruption hit the format version, or a blank file that was being created.
             Err(OpenFailure::UnknownFormat { .. } | OpenFailure::Size { .. }) if is_flipped => {
@@ -462,6 +446,10 @@ impl Run {
         }
     }
 
+    fn open(&self) -> Result<(FileStorage<SimulatedDisk>, Recovered), OpenFailure> {
+        FileStorage::open(self.disk.clone(), self.setup.clone(), &self.options, self.now)
+    }
+
     /// Opens the store, possibly after some attempts that are aborted by faults or a crash.
     fn reopen(
         &mut self,
@@ -476,16 +464,14 @@ impl Run {
                     let (sync_failure, write_failure) = (0.1, 0.1);
                     self.disk.set_faults(Faults { sync_failure, write_failure, ..Faults::NONE });
                 }
-                let (disk, setup) = (self.disk.clone(), self.setup.clone());
-                let opened = FileStorage::open(disk, setup, &self.options, self.now);
+                let opened = self.open();
                 self.tally.cut_short += u64::from(opened.is_err());
                 // Operations from before the crash may still run, but have no effect.
                 self.disk.crash();
                 self.disk.set_faults(Faults::NONE);
             }
         }
-        let (disk, setup) = (self.disk.clone(), self.setup.clone());
-        FileStorage::open(disk, setup, &self.options, self.now)
+        self.open()
     }
 
     /// Records unacknowledged writes as possible states, without reading anything.
@@ -510,9 +496,7 @@ impl Run {
 
     fn reset(&mut self) {
         self.disk = SimulatedDisk::new(self.rng.u64(..), Faults::NONE);
-        let (disk, setup) = (self.disk.clone(), self.setup.clone());
-        let opened = FileStorage::open(disk, setup, &self.options, self.now);
-        self.store = opened.expect("a sound disk is opened").0;
+        self.store = self.open().expect("an empty, fault-free disk can be opened").0;
         self.model.clear();
         (self.promised, self.promised_maybe) = (Version::ZERO, Version::ZERO);
     }
@@ -523,7 +507,7 @@ impl Run {
             let found = self.value(&key);
             let history = &self.model[&key];
             let states = history.possible_after_crash();
-            let Some(found) = found else {
+            let Ok(found) = found else {
                 assert!(is_flipped, "{} cannot be read", String::from_utf8_lossy(&key));
                 self.model.remove(&key);
                 continue;
@@ -551,24 +535,22 @@ impl Run {
         }
         if is_damaged || is_flipped {
             self.batches.clear();
-        }
-        self.check_batches(&versions);
-        if is_damaged || is_flipped {
             // Keys resurrected by corruption are not checked further.
             self.reset();
+        } else {
+            self.check_batches(&versions);
         }
     }
 
     /// Checks the statistics against the data, and each file's live bytes against the index.
     fn check_statistics(&mut self) {
         self.store.collect_expired(10_000, self.now);
-        let live: Vec<_> = self
+        let mut expected: Vec<_> = self
             .model
             .iter()
-            .filter_map(|(key, it)| Some((key, self.live(it.acknowledged.as_ref())?.1)))
+            .filter_map(|(key, history)| Some((key, self.live(history.acknowledged.as_ref())?.1)))
             .map(|(key, value)| (contract::token_of(key), key.clone(), value))
             .collect();
-        let mut expected = live;
         expected.sort();
         let (now, budget) = (self.now, self.rng.usize(1..100));
         assert_eq!(contract::scan_all(&mut self.store, budget, now), expected);
@@ -582,8 +564,7 @@ impl Run {
     fn check_live_bytes(&self) {
         let mut live: BTreeMap<u32, u64> = BTreeMap::new();
         self.store.index.walk(0, u64::MAX, usize::MAX, &mut |_, indexed| {
-            let bytes = record_bytes(indexed.payload_bytes as usize) as u64;
-            *live.entry(indexed.location.file.0).or_default() += bytes;
+            *live.entry(indexed.location.file.0).or_default() += indexed.record_bytes();
         });
         for (number, file) in self.store.log.files.iter().enumerate() {
             let expected = live.get(&(number as u32)).copied().unwrap_or(0);
@@ -611,7 +592,6 @@ fn number(name: &str) -> Option<u64> {
     hex.unwrap_or_else(|| text.parse()).ok()
 }
 
-/// Returns the number of seeds to run.
 pub(super) fn seed_count() -> u64 {
     number("SEEDS").unwrap_or(SEED_COUNT)
 }
@@ -648,21 +628,21 @@ fn acknowledged_writes_survive_crashes() {
     println!("{count} seeds: {tally:?}");
     assert!(tally.crashes >= count);
     if count >= 1_000 {
-        for (what, amount) in [
+        for (event, amount) in [
             ("acknowledged", tally.acknowledged),
             ("lost without being acknowledged", tally.lost),
             ("promises", tally.promised),
-            ("several written as one", tally.batches),
+            ("atomic batches", tally.batches),
             ("loads", tally.loads),
             ("failed logs", tally.failed_logs),
             ("full disks", tally.full),
             ("damaged logs", tally.damaged),
             ("compacted bytes", tally.compacted),
-            ("forgotten", tally.purge),
+            ("purged keys", tally.purge),
             ("crashes before anything was read", tally.blind),
-            ("openings that ended early", tally.cut_short),
+            ("aborted opens", tally.cut_short),
         ] {
-            assert!(amount >= count / 100, "{what}: {amount}");
+            assert!(amount >= count / 100, "{event}: {amount}");
         }
     }
 }

@@ -1,11 +1,9 @@
-//! Slots that move away from a store and later return with records from other nodes, which may be
-//! older.
+//! Slots that migrate away from a store and later return, possibly with older records.
 
 use super::*;
 
 impl Run {
-    /// Purges a token range as if its slots had moved away, then rewrites some keys with older
-    /// versions.
+    /// Purges a random token range, then rewrites some of its keys with older versions.
     pub(super) fn forget(&mut self) {
         let (one, other) = (self.key(), self.key());
         let (one, other) = (contract::token_of(&one), contract::token_of(&other));

@@ -23,7 +23,6 @@ const HEADER_BYTES: usize = 16;
 const COUNT_MAX: usize = 1 << 16;
 
 impl Index {
-    /// Returns the size of the dump, in bytes.
     pub(crate) fn dump_bytes(&self) -> u64 {
         let bytes = self.partitions.iter().map(|partition| {
             HEADER_BYTES
@@ -40,12 +39,9 @@ impl Index {
         loop {
             let partition = self.partition(position);
             out.clear();
-            for count in [
-                usize::from(partition.depth()),
-                partition.entries().len(),
-                partition.extras().len(),
-                0,
-            ] {
+            for count in
+                [usize::from(partition.depth()), partition.len(), partition.extras().len(), 0]
+            {
                 let count = u32::try_from(count).expect("the counts of a partition fit in u32");
                 out.extend_from_slice(&count.to_le_bytes());
             }
@@ -66,12 +62,11 @@ pub(crate) struct DumpReader {
     index: Index,
     /// Position at which the next partition starts; `None` after the last one.
     next: Option<u64>,
-    // Bytes of a partition that is not complete yet.
+    /// Bytes of a partition that is not complete yet.
     leftover: Vec<u8>,
 }
 
 impl DumpReader {
-    /// Creates a reader that expects the first chunk.
     pub(crate) fn new() -> Self {
         Self { index: Index::without_partitions(), next: Some(0), leftover: Vec::new() }
     }

@@ -28,6 +28,11 @@ use gridkv_cluster::{NodeId, Timestamp, Version, WallTime};
 use crate::disk::FileId;
 use crate::file::format::{self, GRANULE_BYTES, SEGMENT_BYTES_MAX, u64_at};
 
+/// Size of an entry, both in a dump and in memory.
+pub(super) const ENTRY_DUMP_BYTES: usize = 26;
+/// Size of an extra in a dump.
+pub(super) const EXTRA_DUMP_BYTES: usize = 40;
+
 /// Number of leading position bits that entries do not store.
 pub(super) const ROOT_BITS: u32 = 8;
 /// Number of bits of a key's second hash.
@@ -94,6 +99,17 @@ pub(crate) struct Indexed {
 }
 
 impl Indexed {
+    /// Returns true if the record has a value that has not expired.
+    #[inline]
+    pub(crate) fn is_live(&self, now: WallTime) -> bool {
+        !self.is_tombstone && self.expires_at.is_none_or(|at| at > now)
+    }
+
+    /// Returns the size of the record in the WAL, without an origin.
+    pub(crate) const fn record_bytes(&self) -> u64 {
+        format::record_bytes(self.payload_bytes as usize) as u64
+    }
+
     /// Returns true if the record has a value with an expiry.
     pub(super) const fn can_expire(&self) -> bool {
         self.expires_at.is_some() && !self.is_tombstone
@@ -162,8 +178,8 @@ impl Entry {
     // Inlined for the same reason as its caller, `LoadBatch::add`.
     #[inline(always)]
     pub(super) fn new(sort: SortKey, indexed: &Indexed) -> (Self, Option<Extra>) {
-        let (mut middle, mut rest) =
-            (u64::from(sort.low >> LOW_BITS), location_bits(indexed.location));
+        let mut middle = u64::from(sort.low >> LOW_BITS);
+        let mut rest = location_bits(indexed.location);
         rest |= if indexed.is_tombstone { TOMBSTONE } else { 0 };
         let mut extra = None;
         if indexed.fits_inline() {
@@ -216,13 +232,11 @@ impl Entry {
         }
     }
 
-    /// Changes the location of the record.
     pub(super) fn set_location(&mut self, location: Location) {
         let other_bits = self.word(2) & ((1 << GRANULE_SHIFT) - 1);
         self.0[16..24].copy_from_slice(&(other_bits | location_bits(location)).to_le_bytes());
     }
 
-    /// Unpacks the metadata from the entry and its extra.
     #[inline]
     pub(super) fn indexed(&self, extra: Option<&Extra>) -> Indexed {
         let location = self.location();
@@ -238,6 +252,14 @@ impl Entry {
         let payload_bytes = (rest >> PAYLOAD_SHIFT & PAYLOAD_MASK) as u32;
         Indexed { location, version, expires_at: None, payload_bytes, is_tombstone }
     }
+
+    pub(super) fn dump(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.0);
+    }
+
+    pub(super) fn read(bytes: &[u8]) -> Self {
+        Self(bytes.try_into().expect("the slice holds exactly one entry"))
+    }
 }
 
 #[inline]
@@ -249,29 +271,13 @@ fn location_bits(location: Location) -> u64 {
     u64::from(location.file.0) << FILE_SHIFT | granule << GRANULE_SHIFT
 }
 
-/// Size of an entry in bytes, both in a dump and in memory.
-pub(super) const ENTRY_DUMP_BYTES: usize = 26;
-/// Size of an extra in a dump, in bytes.
-pub(super) const EXTRA_DUMP_BYTES: usize = 40;
-
-impl Entry {
-    /// Appends the entry to a dump.
-    pub(super) fn dump(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.0);
-    }
-
-    /// Reads an entry from a dump.
-    pub(super) fn read(bytes: &[u8]) -> Self {
-        Self(bytes.try_into().expect("the slice holds exactly one entry"))
-    }
-}
-
 impl Extra {
     pub(super) fn expires_at(&self) -> Option<WallTime> {
         self.expires_at.filter(|_| !self.is_value_freed)
     }
 
-    /// Appends the extra to a dump.
+    /// Appends five little-endian words: the high part of the sort key, the expiry (0 for none),
+    /// the timestamp, the packed node id, flag and low part of the sort key, and the payload size.
     pub(super) fn dump(&self, out: &mut Vec<u8>) {
         let node = u64::from(self.version.node.0)
             | u64::from(self.is_value_freed) << 16
@@ -283,7 +289,6 @@ impl Extra {
         out.extend_from_slice(&u64::from(self.payload_bytes).to_le_bytes());
     }
 
-    /// Reads an extra from a dump.
     #[expect(clippy::cast_possible_truncation, reason = "the fields were written from these types")]
     pub(super) fn read(bytes: &[u8]) -> Self {
         let (expires_at, node) = (u64_at(bytes, 8), u64_at(bytes, 24));

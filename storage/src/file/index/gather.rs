@@ -130,8 +130,7 @@ impl Group {
         }
     }
 
-    /// Returns, for each entry, the number of extras that precede it. Empty if the group has no
-    /// extras.
+    /// Returns, for each entry, the number of extras before it. Empty if there are no extras.
     fn extra_indices(&self) -> Vec<u32> {
         if self.extras.is_empty() {
             return Vec::new();

@@ -64,27 +64,27 @@ pub(crate) struct Totals {
     pub(crate) payload_bytes: u64,
 }
 
-fn expiry_ms(indexed: &Indexed) -> u128 {
-    indexed.expires_at.filter(|_| indexed.can_expire()).map_or(0, |at| at.as_millis().into())
-}
-
 impl Totals {
     fn add(&mut self, indexed: &Indexed) {
-        self.key_count += u64::from(!indexed.is_tombstone);
-        self.expiring_key_count += u64::from(indexed.can_expire());
-        self.expiry_sum_ms += expiry_ms(indexed);
-        self.tombstone_count += u64::from(indexed.is_tombstone);
-        self.payload_bytes +=
-            if indexed.is_tombstone { 0 } else { u64::from(indexed.payload_bytes) };
+        if indexed.is_tombstone {
+            self.tombstone_count += 1;
+            return;
+        }
+        self.key_count += 1;
+        self.expiring_key_count += u64::from(indexed.expires_at.is_some());
+        self.expiry_sum_ms += u128::from(indexed.expires_at.map_or(0, WallTime::as_millis));
+        self.payload_bytes += u64::from(indexed.payload_bytes);
     }
 
     fn subtract(&mut self, indexed: &Indexed) {
-        self.key_count -= u64::from(!indexed.is_tombstone);
-        self.expiring_key_count -= u64::from(indexed.can_expire());
-        self.expiry_sum_ms -= expiry_ms(indexed);
-        self.tombstone_count -= u64::from(indexed.is_tombstone);
-        self.payload_bytes -=
-            if indexed.is_tombstone { 0 } else { u64::from(indexed.payload_bytes) };
+        if indexed.is_tombstone {
+            self.tombstone_count -= 1;
+            return;
+        }
+        self.key_count -= 1;
+        self.expiring_key_count -= u64::from(indexed.expires_at.is_some());
+        self.expiry_sum_ms -= u128::from(indexed.expires_at.map_or(0, WallTime::as_millis));
+        self.payload_bytes -= u64::from(indexed.payload_bytes);
     }
 }
 
@@ -93,7 +93,7 @@ pub(crate) struct Index {
     trie: Trie,
     partitions: Chunks<Partition, CHUNK_LEN>,
     totals: Totals,
-    // Memory used by the arrays of all partitions, in bytes.
+    /// Memory used by the arrays of all partitions, in bytes.
     partition_bytes: u64,
     /// An upper bound on all timestamps in the index.
     timestamp_max: Timestamp,
@@ -133,7 +133,6 @@ impl RetiredIndex {
 }
 
 impl Index {
-    /// Creates an empty index.
     pub(crate) fn new() -> Self {
         let mut index = Self::without_partitions();
         for root in 0..1_u64 << ROOT_BITS {
@@ -157,8 +156,7 @@ impl Index {
         }
     }
 
-    /// Adds a partition for the prefix of `position`. That prefix previously belonged to a single
-    /// other partition.
+    /// Adds a partition for the prefix of `position`, taking it over from a single other partition.
     fn add(&mut self, position: u64, partition: Partition) {
         self.partition_bytes += partition.bytes();
         let depth = partition.depth();
@@ -170,7 +168,6 @@ impl Index {
         self.partitions.at(self.trie.leaf(position))
     }
 
-    /// Returns the metadata of a key.
     #[inline]
     pub(crate) fn find(&self, key_id: KeyId) -> Option<Indexed> {
         let number = self.trie.leaf(key_id.position);
@@ -181,8 +178,7 @@ impl Index {
         found.ok().map(|at| partition.indexed(at))
     }
 
-    /// Returns the array index of an entry in its partition, or the index at which it would be
-    /// inserted.
+    /// Like [`Partition::search`], but starts at the result of the last search if possible.
     fn search(&self, number: u32, sort: SortKey) -> Result<usize, usize> {
         let partition = self.partitions.at(number);
         match self.last_search.get() {
@@ -320,7 +316,6 @@ impl Index {
         }
     }
 
-    /// Removes a key and returns its metadata.
     pub(crate) fn remove(&mut self, key_id: KeyId) -> Option<Indexed> {
         let number = self.trie.leaf(key_id.position);
         let at = self.search(number, SortKey::of(key_id)).ok()?;
@@ -389,10 +384,9 @@ impl Index {
         }
     }
 
-    /// Samples an entry using the random numbers `partition_choice` and `choice`. Returns `None` if the
-    /// chosen slot is empty. This is rejection sampling: every partition is chosen equally often
-    /// and a sparse one usually yields nothing, so all entries are equally likely however the
-    /// positions cluster.
+    /// Samples an entry using two random numbers. Returns `None` if the chosen slot is empty. This
+    /// is rejection sampling: every partition is chosen equally often and a sparse one usually
+    /// yields nothing, so all entries are equally likely however the positions cluster.
     pub(crate) fn draw(&self, partition_choice: u64, choice: u64) -> Option<(KeyId, Indexed)> {
         let partition = self.partitions.at(self.random_partition(partition_choice));
         let at = usize::try_from(choice % partition.len().max(ENTRY_COUNT_MAX) as u64).ok()?;
@@ -460,10 +454,7 @@ impl Index {
 
     /// Returns true if any entry has a version up to `version`. May examine all entries.
     pub(crate) fn has_through(&self, version: Version) -> bool {
-        let is_old = |partition: &Partition| {
-            (0..partition.len()).any(|at| partition.indexed(at).version <= version)
-        };
-        self.partitions.iter().any(is_old)
+        self.partitions.iter().flat_map(Partition::all_indexed).any(|it| it.version <= version)
     }
 
     /// Removes all entries with versions up to `version` and returns the remaining ones, whose
@@ -476,10 +467,8 @@ impl Index {
         let mut previous = std::mem::replace(self, Self::new());
         let mut remaining = Vec::new();
         if previous.timestamp_max >= version.timestamp {
-            let partitions = previous.partitions.iter();
-            for partition in
-                partitions.filter(|partition| partition.timestamp_max() >= version.timestamp)
-            {
+            let may_have_newer = |it: &&Partition| it.timestamp_max() >= version.timestamp;
+            for partition in previous.partitions.iter().filter(may_have_newer) {
                 let indexed =
                     (0..partition.len()).map(|at| (partition.key_id(at), partition.indexed(at)));
                 remaining.extend(indexed.filter(|(_, indexed)| indexed.version > version));
@@ -511,13 +500,11 @@ impl Index {
         !self.retired.is_empty()
     }
 
-    /// Returns the sums over all entries.
     pub(crate) const fn totals(&self) -> &Totals {
         &self.totals
     }
 
-    /// Returns the memory used by the index in bytes, including cleared memory that is not freed
-    /// yet.
+    /// Returns the memory used by the index in bytes, including cleared memory not yet freed.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.bytes() + self.retired.iter().map(RetiredIndex::bytes).sum::<u64>()
     }

@@ -23,6 +23,7 @@ const STEPS_MAX: usize = 12;
 
 /// Nine out of ten entries are within this distance of the second guess.
 const PREFETCH_RADIUS: usize = 3;
+const CACHE_LINE_BYTES: usize = 64;
 
 /// The entries whose positions share a prefix, and their extras, both in sorted order.
 pub(super) struct Partition {
@@ -39,8 +40,7 @@ pub(super) struct Partition {
 }
 
 impl Partition {
-    /// Creates an empty partition for the positions that share their first `depth` bits with
-    /// `position`.
+    /// Creates an empty partition for the `depth`-bit prefix of `position`.
     pub(super) const fn new(position: u64, depth: u8) -> Self {
         assert!(depth as u32 >= ROOT_BITS);
         Self {
@@ -53,9 +53,7 @@ impl Partition {
         }
     }
 
-    /// Builds a partition from the entries and extras of a dump, for the positions that share their
-    /// first `depth` bits with `position`. Returns `None` if the entries are unsorted or out of
-    /// range, or if an extra is missing.
+    /// Returns `None` if the entries are unsorted or out of range, or if an extra is missing.
     pub(super) fn of(
         position: u64,
         depth: u8,
@@ -77,8 +75,6 @@ impl Partition {
         Some(partition)
     }
 
-    /// Returns true if all extras are present and all entries are sorted and within the partition's
-    /// range.
     fn is_consistent(&self, position: u64) -> bool {
         let with_extra = self.entries.iter().filter(|entry| entry.has_extra());
         let ends = [self.entries.first(), self.entries.last()].into_iter().flatten();
@@ -100,12 +96,10 @@ impl Partition {
         (inside & !(span - 1)).wrapping_add(span)
     }
 
-    /// Returns the key id of the entry at index `at`.
     pub(super) fn key_id(&self, at: usize) -> KeyId {
         self.entries[at].sort().key_id(self.root)
     }
 
-    /// Returns the metadata of all entries, in order.
     pub(super) fn all_indexed(&self) -> impl Iterator<Item = Indexed> {
         (0..self.len()).map(|at| self.indexed(at))
     }
@@ -152,15 +146,13 @@ impl Partition {
         }
     }
 
-    /// Returns the expected number of entries below a position, given as the bits after its first
-    /// byte.
+    /// Returns the expected number of entries below the high part of a sort key.
     #[inline]
+    #[expect(clippy::cast_possible_truncation, reason = "the product is below the length")]
     fn expected_count(&self, high: u64) -> usize {
         // The bits after the partition's prefix, as a fraction of its range.
         let fraction = high << (u32::from(self.depth) - ROOT_BITS);
-        #[expect(clippy::cast_possible_truncation, reason = "the product is below the length")]
-        let count = ((u128::from(fraction) * self.entries.len() as u128) >> 64) as usize;
-        count
+        ((u128::from(fraction) * self.entries.len() as u128) >> 64) as usize
     }
 
     /// Prefetches the first entry that a search for `position` reads, and returns its index.
@@ -183,7 +175,7 @@ impl Partition {
         let end = range.end.min(self.entries.len());
         let entries = self.entries.get(range.start..end).unwrap_or_default();
         let Range { start, end } = entries.as_ptr_range();
-        for address in (start.addr()..end.addr()).step_by(64) {
+        for address in (start.addr()..end.addr()).step_by(CACHE_LINE_BYTES) {
             prefetch_line(address);
         }
         if !entries.is_empty() {
@@ -191,7 +183,7 @@ impl Partition {
         }
     }
 
-    /// Returns the index of `sort` in the array, or the index at which it would be inserted.
+    /// Returns the index of a key in the array, or the index at which it would be inserted.
     #[inline]
     pub(super) fn search(&self, sort: SortKey) -> Result<usize, usize> {
         self.search_from(self.second_guess(self.first_guess(sort), sort), sort)
@@ -224,7 +216,6 @@ impl Partition {
         self.extras.binary_search_by_key(&sort, |extra| extra.sort)
     }
 
-    /// Returns the metadata of the entry at index `at`.
     #[inline]
     pub(super) fn indexed(&self, at: usize) -> Indexed {
         let entry = &self.entries[at];
@@ -235,12 +226,10 @@ impl Partition {
         entry.indexed(Some(&self.extras[index]))
     }
 
-    /// Changes the location of an entry's record.
     pub(super) fn set_location(&mut self, at: usize, location: Location) {
         self.entries[at].set_location(location);
     }
 
-    /// Replaces the metadata of the entry at index `at`.
     pub(super) fn overwrite(&mut self, at: usize, indexed: &Indexed) {
         let sort = self.entries[at].sort();
         self.remove_extra(at);
@@ -392,8 +381,7 @@ impl Partition {
         self.extras.iter().filter_map(Extra::expires_at).min().unwrap_or(WallTime::MAX)
     }
 
-    /// Returns the number of extras that an expiry sweep must examine, or 0 if none can have
-    /// expired.
+    /// Returns the number of extras that a sweep must examine, or 0 if none can have expired.
     pub(super) fn due_count(&self, now: WallTime) -> usize {
         if self.expiry_next <= now { self.extras.len() } else { 0 }
     }

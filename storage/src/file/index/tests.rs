@@ -37,15 +37,18 @@ enum Clustering {
     Mixed,
 }
 
+const CLUSTERINGS: [Clustering; 4] =
+    [Clustering::None, Clustering::HashTag, Clustering::Neighbours, Clustering::Mixed];
+/// The 14 leading position bits of one hash tag.
+const TAG_PREFIX: u64 = 0x2a51 << 50;
+
 fn key_id(rng: &mut Rng, clustering: Clustering) -> KeyId {
     let position = match clustering {
         Clustering::None => rng.u64(..3_000) << 52 ^ rng.u64(..2),
-        Clustering::HashTag => 0x2a51 << 50 | rng.u64(..3_000) << 34,
+        Clustering::HashTag => TAG_PREFIX | rng.u64(..3_000) << 34,
         Clustering::Neighbours => u64::MAX - rng.u64(..900),
         Clustering::Mixed => {
-            let clustering = rng
-                .choice([Clustering::None, Clustering::HashTag, Clustering::Neighbours])
-                .unwrap();
+            let clustering = *rng.choice(&CLUSTERINGS[..3]).unwrap();
             return key_id(rng, clustering);
         }
     };
@@ -60,19 +63,19 @@ fn plain(rng: &mut Rng) -> Indexed {
     Indexed { version: Version::ZERO, ..indexed }
 }
 
-/// Builds an index of `count` entries whose positions either share their first 14 bits or are
-/// uniform.
+/// Returns a position that is uniform within one hash tag, or else within the entire index.
+fn random_position(rng: &mut Rng, clustering: Clustering) -> u64 {
+    if clustering == Clustering::HashTag { TAG_PREFIX | rng.u64(..) >> 14 } else { rng.u64(..) }
+}
+
 fn filled(count: usize, clustering: Clustering) -> Index {
     let mut rng = Rng::with_seed(3);
     let (mut index, plain) = (Index::new(), plain(&mut rng));
     for _ in 0..count {
-        let position = match clustering {
-            Clustering::HashTag => 0x2a51 << 50 | rng.u64(..) >> 14,
-            _ => rng.u64(..),
-        };
+        let position = random_position(&mut rng, clustering);
         index.put(KeyId { position, fingerprint: 0 }, &plain);
-        let part_len = index.partition(position).len();
-        assert!(part_len <= ENTRY_COUNT_MAX, "{part_len} entries in a part");
+        let len = index.partition(position).len();
+        assert!(len <= ENTRY_COUNT_MAX, "{len} entries in a partition");
     }
     index
 }
@@ -93,7 +96,6 @@ impl Index {
     }
 }
 
-/// Reads an index from a dump in chunks of `piece_len` bytes.
 fn read_dump(bytes: &[u8], piece_len: usize) -> Option<Index> {
     let mut dumped = DumpReader::new();
     for piece in bytes.chunks(piece_len) {
@@ -131,9 +133,7 @@ fn assert_agrees(index: &Index, model: &BTreeMap<KeyId, Indexed>, budget: usize)
 fn index_matches_a_map_model() {
     for seed in 0..40 {
         let mut rng = Rng::with_seed(seed);
-        let clusterings =
-            [Clustering::None, Clustering::HashTag, Clustering::Neighbours, Clustering::Mixed];
-        let clustering = clusterings[seed as usize % 4];
+        let clustering = CLUSTERINGS[seed as usize % CLUSTERINGS.len()];
         let (mut index, mut model) = (Index::new(), BTreeMap::new());
         let growth = rng.u8(1..10);
         for step in 0..6_000 {
@@ -179,11 +179,11 @@ fn hash_tagged_keys_need_no_extra_memory() {
         assert_eq!((end, positions.len()), (None, COUNT));
         assert!(positions.is_sorted());
     }
-    let (one, other) = (uniform.memory_bytes() as f64, clustered.memory_bytes() as f64);
-    assert!(other / one < 1.02, "{other} bytes of one tag, {one} of none");
-    let (one, other) = (uniform.partitions.len(), clustered.partitions.len());
+    let ratio = clustered.memory_bytes() as f64 / uniform.memory_bytes() as f64;
+    assert!(ratio < 1.02, "tagged keys need {ratio} times the memory");
+    let (untagged, tagged) = (uniform.partitions.len(), clustered.partitions.len());
     // Allow for the initial partitions and the empty ones on the path to the common prefix.
-    assert!(other <= one + 300, "{other} parts of one tag, {one} of none");
+    assert!(tagged <= untagged + 300, "{tagged} partitions with a tag, {untagged} without");
 }
 
 #[test]
@@ -192,10 +192,7 @@ fn new_key_grows_the_index_as_announced() {
         let mut rng = Rng::with_seed(9);
         let (mut index, plain) = (Index::new(), plain(&mut rng));
         for number in 0..60_000 {
-            let position = match clustering {
-                Clustering::HashTag => 0x2a51 << 50 | rng.u64(..) >> 14,
-                _ => rng.u64(..),
-            };
+            let position = random_position(&mut rng, clustering);
             let bound = index.memory_bytes() + index.growth_bytes_max(position);
             index.put(KeyId { position, fingerprint: 0 }, &plain);
             assert!(index.memory_bytes() <= bound, "key {number}, {clustering:?}");
@@ -206,9 +203,8 @@ fn new_key_grows_the_index_as_announced() {
 /// A search starts near its target in a partition of any depth.
 #[test]
 fn search_begins_near_its_entry() {
-    for index in
-        [Clustering::None, Clustering::HashTag].map(|clustering| filled(100_000, clustering))
-    {
+    for clustering in [Clustering::None, Clustering::HashTag] {
+        let index = filled(100_000, clustering);
         let (mut distance, mut count) = (0, 0);
         for partition in index.partitions.iter() {
             for at in 0..partition.len() {
@@ -253,7 +249,6 @@ fn search_succeeds_far_from_its_guess() {
     }
 }
 
-/// Sampling is uniform however the positions cluster.
 #[test]
 fn sampling_is_uniform_in_clustered_partitions() {
     const DRAWS_PER_KEY: usize = 40;
@@ -276,11 +271,10 @@ fn sampling_is_uniform_in_clustered_partitions() {
     }
 }
 
-/// The search for a random entry wraps around and stops at its budget.
 #[test]
 fn search_wraps_and_stops_at_its_bound() {
     let mut index = filled(3_000, Clustering::HashTag);
-    let one = KeyId { position: 0x2a51 << 50 | 12_345, fingerprint: 9 };
+    let one = KeyId { position: TAG_PREFIX | 12_345, fingerprint: 9 };
     let indexed = Indexed { is_tombstone: true, ..plain(&mut Rng::with_seed(1)) };
     index.put(one, &indexed);
     let mut rng = Rng::with_seed(2);
@@ -299,7 +293,6 @@ fn search_wraps_and_stops_at_its_bound() {
     assert_eq!(Index::new().entry_from(7, 7, 300, |_| true), None);
 }
 
-/// A corrupt dump is either rejected or yields an index that satisfies its invariants.
 #[test]
 fn damaged_dump_is_refused_or_sound() {
     let mut rng = Rng::with_seed(5);
@@ -324,8 +317,8 @@ fn damaged_dump_is_refused_or_sound() {
             valid_count += 1;
         }
     }
-    assert!(valid_count > 0, "places and versions can be anything");
-    assert!(valid_count < 600, "positions cannot");
+    assert!(valid_count > 0, "any location or version is valid");
+    assert!(valid_count < 600, "misplaced positions are rejected");
 }
 
 fn partition_bytes(depth: u32, entries: &[Entry]) -> Vec<u8> {
@@ -346,8 +339,8 @@ fn dump_with_inconsistent_partitions_is_rejected() {
     assert!(read(&[8; 256]));
     assert!(read(&[&[9, 10, 10][..], &[8; 255]].concat()));
     assert!(!read(&[8; 255]), "the last is missing");
-    assert!(!read(&[8; 257]), "one lies behind the end");
-    assert!(!read(&[&[9, 8, 9][..], &[8; 254]].concat()), "one begins within its prefix");
+    assert!(!read(&[8; 257]), "one lies past the end");
+    assert!(!read(&[&[9, 8, 9][..], &[8; 254]].concat()), "one is misaligned");
     assert!(!read(&[7; 128]));
     assert!(!read(&[49; 256]));
     let plain = plain(&mut Rng::with_seed(1));
@@ -384,7 +377,6 @@ fn partly_loaded_dump_is_cleared_unread() {
     assert_eq!(read.memory_bytes(), empty);
 }
 
-/// Each expired entry is found once, with bounded work per call.
 #[test]
 fn due_entries_are_found_once_and_cheaply() {
     let mut rng = Rng::with_seed(7);
@@ -405,7 +397,7 @@ fn due_entries_are_found_once_and_cheaply() {
     for _ in 0..2_000 {
         let mut budget = 100;
         while let Some(key_id) = index.next_due(&mut budget, now) {
-            assert!(budget < 100, "a key that is due is not free");
+            assert!(budget < 100, "an expired key costs budget");
             let indexed = index.remove(key_id).unwrap();
             assert!(indexed.expires_at.unwrap() <= now);
             found += 1;
@@ -446,9 +438,7 @@ fn key_costs_less_than_32_bytes() {
 /// equal), and the reported events match its contents.
 #[test]
 fn bulk_merge_keeps_the_newest_records() {
-    for clustering in
-        [Clustering::None, Clustering::HashTag, Clustering::Neighbours, Clustering::Mixed]
-    {
+    for clustering in CLUSTERINGS {
         let mut rng = Rng::with_seed(8);
         let (mut index, mut model) = (Index::new(), BTreeMap::<KeyId, Indexed>::new());
         let mut live = Vec::new();
@@ -477,10 +467,8 @@ fn bulk_merge_keeps_the_newest_records() {
             });
             index.assert_invariants();
             assert!(model.iter().all(|(key_id, indexed)| index.find(*key_id) == Some(*indexed)));
-            assert_eq!(
-                index.totals().key_count + index.totals().tombstone_count,
-                model.len() as u64
-            );
+            let totals = index.totals();
+            assert_eq!(totals.key_count + totals.tombstone_count, model.len() as u64);
         }
         let mut all = Vec::new();
         index.walk(0, u64::MAX, usize::MAX, &mut |key_id, indexed| all.push((key_id, indexed)));

@@ -8,7 +8,6 @@ use super::{Log, Priority};
 use crate::disk::Disk;
 
 impl<D: Disk> Log<D> {
-    /// Returns true if the WAL should have a ballast but has none.
     pub(super) fn is_ballast_missing(&self) -> bool {
         self.keeps_ballast && self.ballast.is_none()
     }
@@ -18,17 +17,15 @@ impl<D: Disk> Log<D> {
         if !self.keeps_ballast || self.spare.is_none() {
             return;
         }
-        let bytes = |file| self.file(file).bytes;
-        let largest = (0..self.free.len()).max_by_key(|at| bytes(self.free[*at]));
-        if let Some(at) = largest.filter(|at| self.ballast.map(bytes) < Some(bytes(self.free[*at])))
+        if let Some(at) = self.largest_free()
+            && self.ballast.is_none_or(|old| self.file(old).bytes < self.file(self.free[at]).bytes)
         {
             let smaller = self.ballast.replace(self.free.swap_remove(at));
             self.free.extend(smaller);
         }
     }
 
-    /// Returns the ballast to the free list if an append of this priority needs it and no file can
-    /// be created.
+    /// Returns the ballast to the free list if an append needs it and no file can be created.
     pub(super) fn release_ballast(&mut self, priority: Priority) {
         if priority != Priority::Ordinary && self.cannot_create_file() && !self.may_roll(priority) {
             self.free.extend(self.ballast.take());

@@ -23,13 +23,11 @@ pub(super) struct Closing {
 enum ClosingProgress {
     /// Some commits may not be durable yet.
     AwaitingSync(Contents),
-    /// The chunks of the table of contents that remain to be written, and the offset of the next
-    /// one.
+    /// The unwritten chunks of the table of contents, and the offset of the next one.
     Writing { chunks: VecDeque<Buffer>, offset: u64 },
 }
 
 impl Closing {
-    /// Returns the memory used by the table of contents, in bytes.
     pub(super) fn bytes(&self) -> usize {
         match &self.progress {
             ClosingProgress::AwaitingSync(contents) => contents.bytes(),
@@ -83,8 +81,7 @@ impl<D: Disk> Log<D> {
         let mut contents = Contents::new(bytes as usize);
         entries.for_each(|entry| contents.push(entry));
         self.file_mut(file).state = State::Active;
-        // This run continues the previous run's segment, so no header needs to record where that
-        // run ended.
+        // This run continues the previous run's segment, so no header needs to record its end.
         self.before = None;
         let (bytes, end) = (bytes as usize, data_end as usize);
         self.active = Some(Active { file, id, bytes, end, commit_index, contents });
@@ -107,7 +104,7 @@ impl<D: Disk> Log<D> {
         if let ClosingProgress::AwaitingSync(contents) = &mut closing.progress {
             let file_bytes =
                 self.files[closing.file.0 as usize].expect("the segment has a file").bytes as usize;
-            let contents = std::mem::replace(contents, Contents::new(file_bytes));
+            let contents = std::mem::take(contents);
             let data_end = u32::try_from(closing.data_end).expect("a segment has at most 64 MiB");
             let trailer = contents.trailer(data_end, version_max);
             let offset = (file_bytes - contents_bytes(contents.count() as usize)) as u64;
@@ -122,9 +119,8 @@ impl<D: Disk> Log<D> {
         self.start(Purpose::Contents, Op::Write { file, offset: at, buffer, is_durable: true });
     }
 
-    /// Handles the completion of a write of the table of contents.
     pub(super) fn complete_contents(&mut self, result: &io::Result<()>, buffer: Option<Buffer>) {
-        let closing = self.closing.front_mut().expect("contents were being written");
+        let closing = self.closing.front_mut().expect("a segment is being sealed");
         assert!(closing.is_writing);
         closing.is_writing = false;
         if let Err(error) = result {

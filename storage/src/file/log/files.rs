@@ -12,16 +12,16 @@ use crate::file::index::FILE_COUNT_MAX;
 
 /// Pause after removing a free file, and after each step that releases its space.
 const DELETE_INTERVAL: Duration = Duration::from_millis(100);
-/// Bytes released per step, unless the store is idle or the disk is out of space. See
-/// [`Disk::free_some`].
+/// Bytes released per step, unless the store is idle or the disk is out of space.
 const RELEASE_STEP_BYTES: u64 = 1 << 20;
 /// The pause used while any WAL needs space.
 const DELETE_INTERVAL_SHORT: Duration = Duration::from_millis(5);
 
 /// The lifecycle state of a WAL file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::file) enum State {
     /// The file can be recycled, and its header durably marks it as free.
+    #[default]
     Free,
     /// The file is being created, or its header is being written.
     Preparing,
@@ -43,7 +43,7 @@ pub(in crate::file) enum State {
 }
 
 /// The in-memory metadata of a WAL file.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(in crate::file) struct File {
     pub(in crate::file) state: State,
     pub(in crate::file) id: SegmentId,
@@ -65,18 +65,8 @@ pub(in crate::file) struct File {
 
 impl File {
     /// Creates the state of a file of `bytes` bytes that holds no records.
-    pub(in crate::file) const fn new(state: State, id: SegmentId, bytes: u32) -> Self {
-        Self {
-            state,
-            id,
-            bytes,
-            data_end: 0,
-            live_bytes: 0,
-            expired_bytes: 0,
-            tombstone_bytes: 0,
-            tombstone_origin: SegmentId(0),
-            reader_count: 0,
-        }
+    pub(in crate::file) fn new(state: State, id: SegmentId, bytes: u32) -> Self {
+        Self { state, id, bytes, ..Self::default() }
     }
 
     /// Returns the approximate size of the live records after compaction.
@@ -85,15 +75,7 @@ impl File {
     }
 
     pub(in crate::file) const fn has_records(&self) -> bool {
-        matches!(
-            self.state,
-            State::Active
-                | State::Closing
-                | State::Sealed
-                | State::Damaged
-                | State::Emptied
-                | State::Releasing
-        )
+        !matches!(self.state, State::Free | State::Preparing | State::Spare)
     }
 }
 
@@ -105,7 +87,6 @@ pub(in crate::file) struct OldestSegments {
 }
 
 impl OldestSegments {
-    /// Returns the oldest segment.
     pub(in crate::file) fn oldest(&self) -> SegmentId {
         self.oldest.map_or(self.second, |(id, _)| id)
     }
@@ -165,10 +146,15 @@ impl<D: Disk> Log<D> {
         self.waiting_record_bytes.is_none_or(|bytes| fits(self.file(file).bytes as usize, bytes))
     }
 
+    /// Returns the index of the largest file in the free list.
+    pub(super) fn largest_free(&self) -> Option<usize> {
+        (0..self.free.len()).max_by_key(|at| self.file(self.free[*at]).bytes)
+    }
+
     /// Takes the largest free file, if it is large enough.
     fn take_free(&mut self) -> Option<FileId> {
         loop {
-            let largest = (0..self.free.len()).max_by_key(|at| self.file(self.free[*at]).bytes)?;
+            let largest = self.largest_free()?;
             let file = self.free[largest];
             if !self.is_large_enough(file) {
                 return None;
@@ -177,14 +163,13 @@ impl<D: Disk> Log<D> {
             if !self.disk.is_shared(file) {
                 return Some(file);
             }
-            // A snapshot linked this file before it was marked as free, so it must not be
-            // overwritten.
+            // A snapshot linked this file before it was freed, so it must not be overwritten.
             self.file_mut(file).state = State::Releasing;
-            self.start(Purpose::Delete(file), Op::Delete { file });
+            self.discard(file);
         }
     }
 
-    /// Creates another file.
+    /// Starts creating a file, unless it is too early to retry after a failure.
     fn create(&mut self) {
         assert!(!self.is_preparing, "only one file is prepared at a time");
         let wait_until = self.full_until.or(self.create_retry_at);
@@ -201,8 +186,7 @@ impl<D: Disk> Log<D> {
         if vacant == self.files.len() {
             self.files.push(None);
         }
-        // In a store with little data, preallocated files would dominate disk usage, so size them
-        // by the live data.
+        // Size files by the live data, or they would dominate the disk usage of a small store.
         let live_bytes: u64 = self.files.iter().flatten().map(|file| file.live_bytes).sum();
         let mut bytes = self.next_file_bytes;
         while bytes >= 2 * FIRST_FILE_BYTES && bytes as u64 > live_bytes {
@@ -217,11 +201,10 @@ impl<D: Disk> Log<D> {
         let size = u32::try_from(bytes).expect("a segment has at most 64 MiB");
         self.files[vacant] = Some(File::new(State::Preparing, SegmentId(0), size));
         self.is_preparing = true;
-        let op = Op::Create { file, bytes: bytes as u64, is_written: true };
+        let op = Op::Create { file, bytes: bytes as u64, write_zeros: true };
         self.start(Purpose::Create(file), op);
     }
 
-    /// Records that the disk has free space again.
     fn on_space_available(&mut self) {
         (self.create_retry_at, self.space_wait_started_at) = (None, None);
         if self.full_until.take().is_some() {
@@ -229,7 +212,6 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// Adds a file to the free list.
     pub(in crate::file) fn set_free(&mut self, file: FileId) {
         let File { bytes, reader_count, .. } = *self.file(file);
         assert_eq!(reader_count, 0, "a reused file has no readers");
@@ -293,8 +275,7 @@ impl<D: Disk> Log<D> {
         self.on_writable();
         self.durable_marks = self.pending_marks;
         if self.active.is_none() {
-            // This is the first header of the run, and it has recorded where the preceding WAL
-            // ends.
+            // This first header of the run has recorded where the preceding WAL ends.
             self.before = None;
             return self.activate(file);
         }
@@ -325,18 +306,16 @@ impl<D: Disk> Log<D> {
         self.file_mut(file).state = State::Releasing;
         if self.disk.is_shared(file) {
             // A snapshot links to this file, so it must not be overwritten.
-            return self.start(Purpose::Delete(file), Op::Delete { file });
+            return self.discard(file);
         }
         self.mark_free(file);
     }
 
-    /// Marks a file as free in its header.
     pub(in crate::file) fn mark_free(&mut self, file: FileId) {
         let buffer = self.header(None, self.file(file).bytes).encode();
         self.start(Purpose::Free(file), Op::Write { file, offset: 0, buffer, is_durable: true });
     }
 
-    /// Handles the completion of a write that marks a file as free.
     pub(super) fn complete_free(&mut self, file: FileId, result: &io::Result<()>) {
         assert!(!self.file(file).has_records() || self.file(file).state == State::Releasing);
         if let Err(error) = result {
@@ -346,7 +325,7 @@ impl<D: Disk> Log<D> {
             self.on_out_of_space(error);
             if self.are_marks_durable() && self.has_active() {
                 // Removing the file frees space.
-                return self.start(Purpose::Delete(file), Op::Delete { file });
+                return self.discard(file);
             }
             return self.half_free.push(file);
         }
@@ -368,7 +347,6 @@ impl<D: Disk> Log<D> {
         (has_more || self.has_unreleased_space).then_some(self.deleted_at + pause)
     }
 
-    /// Records whether the store is nearly idle.
     pub(in crate::file) fn set_idle(&mut self, is_idle: bool) {
         self.is_idle = is_idle;
     }
@@ -391,31 +369,23 @@ impl<D: Disk> Log<D> {
         if let Some(at) = others.min_by_key(|at| self.file(self.free[*at]).bytes) {
             let file = self.free.swap_remove(at);
             self.file_mut(file).state = State::Releasing;
-            self.start(Purpose::Delete(file), Op::Delete { file });
+            self.discard(file);
         }
     }
 
-    /// Removes a file whose creation was interrupted.
     pub(in crate::file) fn discard(&mut self, file: FileId) {
         self.start(Purpose::Delete(file), Op::Delete { file });
     }
 
-    /// Returns the two oldest segments.
     pub(in crate::file) fn oldest_segments(&self) -> OldestSegments {
-        let mut oldest_segments = OldestSegments { oldest: None, second: SegmentId(u32::MAX) };
-        for (number, file) in self.files.iter().enumerate() {
-            let Some(file) = file.filter(|file| file.has_records()) else { continue };
-            let number = FileId(u32::try_from(number).expect("fewer files than 2^32"));
-            match oldest_segments.oldest {
-                Some((id, _)) if id < file.id => {
-                    oldest_segments.second = oldest_segments.second.min(file.id);
-                }
-                before => {
-                    oldest_segments.second = before.map_or(oldest_segments.second, |(id, _)| id);
-                    oldest_segments.oldest = Some((file.id, number));
-                }
+        let (mut oldest, mut second) = (None::<(SegmentId, FileId)>, SegmentId(u32::MAX));
+        for (number, file) in self.numbered_files().filter(|(_, file)| file.has_records()) {
+            if oldest.is_some_and(|(id, _)| id < file.id) {
+                second = second.min(file.id);
+            } else if let Some((previous, _)) = oldest.replace((file.id, number)) {
+                second = previous;
             }
         }
-        oldest_segments
+        OldestSegments { oldest, second }
     }
 }

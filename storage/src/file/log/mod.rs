@@ -13,8 +13,7 @@
 //! - A record is assigned a location only in a file that is already prepared, so an appended record
 //!   can always be written.
 //! - After a failed write or sync, nothing more is written or becomes durable. Records in memory
-//!   stay readable. A write that only runs [out of space](shortage) does not count as failed, and
-//!   is retried in full.
+//!   stay readable. A write that only runs out of space has not failed, and is retried in full.
 //! - A segment is sealed only after all of its commits are durable.
 //! - Appends other than compaction's roll over to the next file only if another free file remains,
 //!   so compaction always has an entire file available, however full the disk is.
@@ -58,8 +57,8 @@ use self::space::fits;
 use self::writing::{Commit, InFlight};
 use super::contents::Contents;
 use super::format::{
-    COMMIT_HEADER_BYTES, DATA_START, Entry, Kind, RecordHeader, SegmentId, append_record,
-    record_bytes, record_bytes_max,
+    COMMIT_HEADER_BYTES, DATA_START, Entry, Kind, LogLocation, RecordHeader, SegmentId,
+    append_record, record_bytes, record_bytes_max,
 };
 use super::index::Location;
 use crate::backend::{Durability, LogPosition};
@@ -110,7 +109,6 @@ pub(super) enum Refusal {
     Full,
     /// The disk has no space even for writes into existing files.
     Unwritable,
-    /// The WAL has failed.
     Failed,
 }
 
@@ -118,11 +116,9 @@ pub(super) enum Refusal {
 /// last segment is reserved for deletions, and an entire file for compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Priority {
-    /// A client's write.
     Ordinary,
     /// A value from another replica. It may use the [`ballast`].
     Repair,
-    /// A deletion.
     Deletion,
     /// A record copied by compaction so that its old file can be freed.
     Compaction,
@@ -173,38 +169,38 @@ pub(super) struct Log<D> {
     pub(super) disk: D,
     pub(super) segment_bytes: usize,
     durability: Durability,
+    /// Indexed by file number.
     pub(super) files: Vec<Option<File>>,
     operations: BTreeMap<OpId, Purpose>,
     active: Option<Active>,
-    // The file that is prepared for the next segment.
+    /// The file that is prepared for the next segment.
     spare: Option<FileId>,
     /// Files that can be recycled.
     free: Vec<FileId>,
     /// Free files whose headers are not yet marked as free.
     pub(super) half_free: Vec<FileId>,
-    // True while a file is being created or its segment header is being written.
+    /// True while a file is being created or its segment header is being written.
     is_preparing: bool,
-    /// Size of a record that did not fit. It needs the next segment, even if the active one is
-    /// nearly empty.
+    /// Size of a record that did not fit and needs the next segment.
     waiting_record_bytes: Option<usize>,
     /// Size of the next new file.
     next_file_bytes: usize,
     next_id: SegmentId,
-    // The commit to which records are appended.
+    /// The commit to which records are appended.
     open: Option<Commit>,
-    // Closed commits that are waiting to be written, oldest first.
+    /// Closed commits that are waiting to be written, oldest first.
     queue: VecDeque<Commit>,
     queue_bytes: usize,
     in_flight: Option<InFlight>,
-    // Segments that are being sealed, oldest first.
+    /// Segments that are being sealed, oldest first.
     closing: VecDeque<Closing>,
     /// Position of the last commit that was opened.
     position: LogPosition,
     written: LogPosition,
     durable: LogPosition,
     /// End of the durable part of the WAL.
-    durable_end: (SegmentId, u32),
-    written_end: (SegmentId, u32),
+    durable_end: LogLocation,
+    written_end: LogLocation,
     /// Files with writes that need a sync.
     unsynced: Vec<FileId>,
     /// Position up to which the WAL should become durable as soon as possible.
@@ -219,12 +215,11 @@ pub(super) struct Log<D> {
     /// Id of the hash key used to compute tokens.
     pub(super) token_key: u64,
     /// End of the WAL before this run. Cleared once a header records it durably.
-    pub(super) before: Option<(SegmentId, u32)>,
+    pub(super) before: Option<LogLocation>,
     /// The floor and promise in the header being written, and in the last durable header.
     pending_marks: (Version, Version),
     durable_marks: (Version, Version),
-    /// True while the records of an atomic batch are appended. They must all go into the open
-    /// commit.
+    /// True while an atomic batch is appended. All its records must go into the open commit.
     is_in_batch: bool,
     /// Set while no file can be created: the time of the next attempt.
     pub(super) full_until: Option<Instant>,
@@ -242,15 +237,13 @@ pub(super) struct Log<D> {
     space: SpaceHandle,
     /// True if compaction is about to free files.
     expects_space: bool,
-    /// Bytes that clients may append until compaction catches up; `None` if compaction is not
-    /// lagging.
+    /// Bytes that clients may append until compaction catches up; `None` if it is not lagging.
     credit: Option<u64>,
     has_failed: bool,
     /// True once the WAL is closed to appends.
     is_closed: bool,
     now: Instant,
     pub(super) counters: Counters,
-    // Commit buffers kept for reuse.
     pool: Vec<Buffer>,
     /// The file that was last marked as free.
     last_freed: Option<FileId>,
@@ -352,7 +345,6 @@ impl<D: Disk> Log<D> {
         self.cannot_create_file() || self.is_blocked() || self.is_low_on_space
     }
 
-    /// Returns true if no file can be created.
     fn cannot_create_file(&self) -> bool {
         self.full_until.is_some()
     }
@@ -363,6 +355,10 @@ impl<D: Disk> Log<D> {
 
     pub(super) fn file_mut(&mut self, file: FileId) -> &mut File {
         self.files[file.0 as usize].as_mut().expect("a location refers to an existing file")
+    }
+
+    pub(super) fn numbered_files(&self) -> impl Iterator<Item = (FileId, &File)> {
+        (0..).zip(&self.files).filter_map(|(number, file)| Some((FileId(number), file.as_ref()?)))
     }
 
     /// Returns true if a record of `bytes` bytes fits into a segment.
@@ -420,7 +416,7 @@ impl<D: Disk> Log<D> {
     }
 
     /// Returns the location after the last record, or `None` if no segment is active.
-    pub(super) fn next_location(&self) -> Option<(SegmentId, u32)> {
+    pub(super) fn next_location(&self) -> Option<LogLocation> {
         let active = self.active.as_ref()?;
         let end = self.open.as_ref().map_or(active.end, |open| open.offset + open.bytes.len());
         Some((active.id, u32::try_from(end).expect("a segment has at most 64 MiB")))
@@ -486,10 +482,7 @@ impl<D: Disk> Log<D> {
 
     /// Makes a prepared file the active segment.
     fn activate(&mut self, file: FileId) {
-        assert!(
-            self.active.is_none() && self.open.is_none(),
-            "only one segment is active at a time"
-        );
+        assert!(self.active.is_none() && self.open.is_none(), "only one segment is active");
         let File { id, bytes, .. } = *self.file(file);
         *self.file_mut(file) = File::new(State::Active, id, bytes);
         self.file_mut(file).data_end = DATA_START as u32;
@@ -505,17 +498,11 @@ impl<D: Disk> Log<D> {
 
     /// Returns the end of a file's written commits, whether or not they are durable.
     pub(super) fn written_end(&self, file: FileId) -> usize {
-        let writing = match &self.in_flight {
-            Some(InFlight::Commit { commit, .. }) => Some(commit),
-            _ => None,
-        };
-        let mut unwritten = writing.into_iter().chain(&self.queue);
-        let first = unwritten.find(|commit| commit.file == file);
+        let first = self.closed_commits().find(|commit| commit.file == file);
         first.map_or_else(|| self.file(file).data_end as usize, |commit| commit.offset)
     }
 
-    /// Rolls over to the next segment even if the active one has space, so that it no longer
-    /// changes.
+    /// Rolls over even if the active segment has space, so that it no longer changes.
     pub(super) fn force_roll(&mut self) -> Result<(), Refusal> {
         if self.has_failed {
             return Err(Refusal::Failed);

@@ -3,7 +3,7 @@
 //! | durability | written | durable |
 //! |---|---|---|
 //! | `commit` | immediately | with the write |
-//! | `interval:T` | when the commit is large, or after T/2 | after T/2, before anything else is written |
+//! | `interval:T` | when the commit is large, or after T/2 | after T/2, before any other write |
 //! | `none` | when the commit is large, or after one second | when the segment is sealed |
 //!
 //! No timer is set while nothing needs to be written or synced, so an idle core can sleep.
@@ -11,7 +11,7 @@
 use gridkv_cluster::Instant;
 
 use super::closing::Closing;
-use super::{COMMIT_BYTES_LAZY, InFlight, LAZY_INTERVAL, Log};
+use super::{COMMIT_BYTES_LAZY, LAZY_INTERVAL, Log};
 use crate::backend::Durability;
 use crate::disk::Disk;
 
@@ -36,11 +36,8 @@ impl<D: Disk> Log<D> {
 
     /// Returns the time since which the oldest non-durable record has been waiting.
     pub(super) fn undurable_since(&self) -> Option<Instant> {
-        let in_flight = match &self.in_flight {
-            Some(InFlight::Commit { commit, .. }) => Some(commit.since),
-            _ => None,
-        };
-        self.written_since.or(in_flight).or_else(|| self.unwritten_since())
+        let oldest = self.closed_commits().chain(&self.open).next();
+        self.written_since.or_else(|| oldest.map(|commit| commit.since))
     }
 
     /// Returns the deadline for writing the waiting records and, if the durability mode requires
@@ -53,7 +50,6 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// Returns true if the deadline from `overdue_at` has passed.
     pub(super) fn is_overdue(&self) -> bool {
         self.overdue_at().is_some_and(|at| at <= self.now)
     }

@@ -2,8 +2,8 @@
 //!
 //! | operation that runs out of space | consequence |
 //! |---|---|
-//! | creating a file | writes of values are rejected, or wait if removed files are about to release space |
-//! | writing into a fully allocated file | all writes are rejected, and the pending write is retried |
+//! | creating a file | values are rejected, or wait if space is about to be released |
+//! | writing into an allocated file | all writes are rejected, and the pending one is retried |
 //!
 //! Shards share a disk, so the WALs of a node publish whether they can release space and whether
 //! they need it. While any WAL needs space, it is released immediately instead of gradually.

@@ -1,5 +1,4 @@
-//! Admission control for the WAL: how much each priority may append, and when to roll over to the
-//! next segment.
+//! Admission control for the WAL: how much each priority may append, and when to roll over.
 
 use super::{COMMIT_BYTES_MAX, Log, Priority, Purpose, QUEUE_BYTES_MAX, Refusal};
 use crate::disk::{BLOCK_BYTES, Disk};
@@ -80,7 +79,6 @@ impl<D: Disk> Log<D> {
         }
     }
 
-    /// Returns true if all records are in one file.
     fn has_single_segment(&self) -> bool {
         self.files.iter().flatten().filter(|file| file.has_records()).count() <= 1
     }

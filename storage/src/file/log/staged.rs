@@ -7,6 +7,15 @@ use crate::disk::{Buffer, Disk};
 use crate::file::index::Location;
 
 impl<D: Disk> Log<D> {
+    /// Returns the commits that are in flight or queued, oldest first.
+    pub(super) fn closed_commits(&self) -> impl Iterator<Item = &Commit> {
+        let in_flight = match &self.in_flight {
+            Some(InFlight::Commit { commit, .. }) => Some(commit),
+            _ => None,
+        };
+        in_flight.into_iter().chain(&self.queue)
+    }
+
     /// Returns the bytes of a record that has not been written yet.
     pub(in crate::file) fn staged(&self, location: Location) -> Option<&[u8]> {
         let commit = self.commit_of(location)?;
@@ -16,19 +25,13 @@ impl<D: Disk> Log<D> {
     /// Returns the commit that contains a record, if it has not been written yet.
     fn commit_of(&self, location: Location) -> Option<&Commit> {
         let offset = location.offset as usize;
-        let in_flight = match &self.in_flight {
-            Some(InFlight::Commit { commit, .. }) => Some(commit),
-            _ => None,
-        };
-        let mut commits = in_flight.into_iter().chain(&self.queue).chain(&self.open);
-        commits.find(|commit| {
+        self.closed_commits().chain(&self.open).find(|commit| {
             commit.file == location.file
                 && (commit.offset..commit.offset + commit.bytes.len()).contains(&offset)
         })
     }
 
-    /// Returns the WAL position at which the record at `location` becomes durable, or `None` if it
-    /// already is.
+    /// Returns the WAL position at which a record becomes durable, or `None` if it already is.
     pub(in crate::file) fn unsettled(&self, location: Location) -> Option<LogPosition> {
         if self.durable == self.position
             || (self.file(location.file).id, location.offset) < self.durable_end

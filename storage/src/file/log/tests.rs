@@ -3,6 +3,7 @@
 use super::*;
 use crate::contract::version;
 use crate::disk::{Faults, SimulatedDisk};
+use crate::file::format::contents_bytes;
 
 const SEGMENT_BYTES: usize = 256 << 10;
 /// Time between two event loop iterations.
@@ -32,7 +33,7 @@ impl Rig {
             floor: Version::ZERO,
         };
         let log = Log::new(disk.clone(), segment_bytes, durability, found, 1);
-        assert_eq!(log.due_at(), None, "a free file may be the only one that knows the promise");
+        assert_eq!(log.due_at(), None, "a free file may hold the only copy of the promise");
         let mut rig = Self { log, disk, now: Instant::ZERO, number: 0 };
         rig.run_until(|log| log.has_active() && !log.is_busy());
         rig
@@ -40,6 +41,14 @@ impl Rig {
 
     fn new(segment_bytes: usize, durability: Durability) -> Self {
         Self::with_files(segment_bytes, durability, &[])
+    }
+
+    /// Creates a WAL on a disk with space for `file_count` segments.
+    fn with_capacity(file_count: u64) -> Self {
+        let rig = Self::new(SEGMENT_BYTES, Durability::Commit);
+        let capacity_bytes = Some(file_count * SEGMENT_BYTES as u64);
+        rig.disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
+        rig
     }
 
     fn turn(&mut self, time: Duration) {
@@ -58,21 +67,17 @@ impl Rig {
             }
             self.turn(TICK);
         }
-        panic!("what is waited for never comes");
+        panic!("the condition is not met after {TICKS_MAX} ticks");
     }
 
     fn append(&mut self, value_len: usize, priority: Priority) -> Result<Location, Refusal> {
         self.number += 1;
-        let (value, version) = (vec![7; value_len], version(self.number));
-        let mutation = Mutation::new(b"key", Some(&value), version);
-        let (token, fingerprint) = (Token(0), 0);
-        let kind = Kind::Value;
         self.log.append(&Append {
-            kind,
+            kind: Kind::Value,
             origin: None,
-            mutation: &mutation,
-            token,
-            fingerprint,
+            mutation: &Mutation::new(b"key", Some(&vec![7; value_len]), version(self.number)),
+            token: Token(0),
+            fingerprint: 0,
             priority,
         })
     }
@@ -91,8 +96,7 @@ impl Rig {
                 Err(refusal) => {
                     let active = self.log.active.as_ref().unwrap();
                     let open_bytes = self.log.open.as_ref().map_or(0, |open| open.bytes.len());
-                    let contents =
-                        super::super::format::contents_bytes(active.contents.count() as usize);
+                    let contents = contents_bytes(active.contents.count() as usize);
                     let used = active.end + open_bytes + contents;
                     return (used.div_ceil(active.bytes / 32), refusal);
                 }
@@ -104,9 +108,7 @@ impl Rig {
 /// On a full disk, an eighth of a file is reserved for deletions and an entire file for compaction.
 #[test]
 fn full_disk_reserves_space_for_deletions_and_compaction() {
-    let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
-    let capacity_bytes = Some(4 * SEGMENT_BYTES as u64);
-    rig.disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
+    let mut rig = Rig::with_capacity(4);
     assert_eq!(rig.fill(Priority::Ordinary), (28, Refusal::Full));
     assert!(rig.log.accepts_writes(), "waiters are notified that the disk is full");
     assert_eq!(rig.fill(Priority::Deletion), (32, Refusal::Full));
@@ -133,9 +135,7 @@ fn full_disk_reserves_space_for_deletions_and_compaction() {
 #[test]
 fn freed_spare_file_ends_the_shortage() {
     for has_next in [true, false] {
-        let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
-        let capacity_bytes = Some(4 * SEGMENT_BYTES as u64);
-        rig.disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
+        let mut rig = Rig::with_capacity(4);
         rig.fill(Priority::Deletion);
         rig.append(500, Priority::Compaction).unwrap();
         rig.run_until(Log::is_quiet);
@@ -170,9 +170,7 @@ fn file_fits_record_headers_contents_and_reserve() {
 /// After the disk was full, file creation is retried after a delay, and only if a file is needed.
 #[test]
 fn full_disk_is_retried_only_when_needed() {
-    let mut rig = Rig::new(SEGMENT_BYTES, Durability::Commit);
-    let capacity_bytes = Some(2 * SEGMENT_BYTES as u64);
-    rig.disk.set_faults(Faults { capacity_bytes, ..Faults::NONE });
+    let mut rig = Rig::with_capacity(2);
     assert_eq!(rig.log.create_due_at(), None);
     rig.fill(Priority::Ordinary);
     rig.run_until(Log::is_quiet);
@@ -182,7 +180,7 @@ fn full_disk_is_retried_only_when_needed() {
     while rig.now + TICK < due {
         rig.turn(TICK);
     }
-    assert_eq!(rig.disk.counts().full_count, tried, "it is let alone");
+    assert_eq!(rig.disk.counts().full_count, tried, "no retry before the deadline");
     rig.disk.set_faults(Faults::NONE);
     rig.turn(due.saturating_since(rig.now));
     assert!(rig.log.is_busy());
@@ -306,7 +304,7 @@ fn lagging_compaction_throttles_clients() {
     assert!(!rig.log.accepts_writes());
     rig.append(1_000, Priority::Deletion).unwrap();
     rig.log.set_credit(Some(5_000));
-    assert_eq!(accepted(&mut rig), 0, "it is still behind");
+    assert_eq!(accepted(&mut rig), 0, "the credit is not renewed");
     rig.log.add_credit(3_000);
     assert!(rig.log.accepts_writes());
     assert_eq!(accepted(&mut rig), 3);
@@ -403,7 +401,7 @@ fn closed_segment_is_durable_with_durability_none() {
     let first = rig.log.active.as_ref().unwrap().file;
     rig.log.force_roll().unwrap();
     rig.log.write_contents();
-    assert!(!rig.log.is_busy(), "what they tell of may be gone after a crash");
+    assert!(!rig.log.is_busy(), "the TOC waits until its records are durable");
     rig.run_until(Log::is_quiet);
     assert_eq!(rig.log.file(first).state, State::Sealed);
     assert_eq!(rig.log.counters.sync_count, 1);
@@ -445,7 +443,6 @@ fn sync_latency_is_measured_until_completion() {
     assert_eq!((counters.sync_nanos_last, counters.sync_nanos_max), (last, longest));
 }
 
-/// The memory of the write buffers is reported.
 #[test]
 fn log_reports_its_buffered_memory() {
     let mut rig = Rig::with_files(16 << 20, Durability::Commit, &[16 << 20; 3]);

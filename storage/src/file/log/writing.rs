@@ -7,7 +7,10 @@ use gridkv_cluster::Instant;
 use super::{COMMIT_BYTES_MAX, Log, Purpose};
 use crate::backend::{Durability, LogPosition};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, FileId, Op, is_out_of_space};
-use crate::file::format::{CommitHeader, SegmentId};
+use crate::file::format::{CommitHeader, LogLocation, SegmentId};
+
+/// Maximum number of commit buffers kept for reuse.
+const POOL_LEN_MAX: usize = 4;
 
 /// A group commit: records that are written to disk together.
 pub(super) struct Commit {
@@ -18,7 +21,6 @@ pub(super) struct Commit {
     pub(super) record_count: u32,
     pub(super) bytes: Buffer,
     pub(super) position: LogPosition,
-    /// Time at which the commit was opened, and since which its oldest record has been waiting.
     pub(super) since: Instant,
 }
 
@@ -32,7 +34,7 @@ impl<D: Disk> Log<D> {
     /// Adds the header and the padding to a commit, and submits its write.
     pub(super) fn write_commit(&mut self, mut commit: Commit) {
         assert!(self.in_flight.is_none(), "one commit is written at a time");
-        assert_eq!(commit.position.0, self.written.0 + 1, "commits are written in their order");
+        assert_eq!(commit.position.0, self.written.0 + 1, "commits are written in order");
         self.queue_bytes -= commit.bytes.len();
         let bytes = u32::try_from(commit.bytes.len()).expect("a commit is in a segment");
         let header = CommitHeader {
@@ -47,6 +49,7 @@ impl<D: Disk> Log<D> {
         commit.bytes.resize(commit.bytes.len().next_multiple_of(BLOCK_BYTES), 0);
         // If earlier writes are still unsynced, a later sync covers them together with this one.
         let is_durable = self.durability == Durability::Commit && self.unsynced.is_empty();
+        // The disk takes a copy, because the records must stay readable during the write.
         let mut copy = self.pool.pop().unwrap_or_default();
         copy.clear();
         copy.extend_from_slice(&commit.bytes);
@@ -61,8 +64,7 @@ impl<D: Disk> Log<D> {
     /// Makes written commits durable.
     pub(super) fn sync(&mut self) {
         assert!(self.in_flight.is_none(), "nothing is written during a sync");
-        // Sync the oldest file first. The durable position advances only when the last file is
-        // synced.
+        // Sync the oldest file first. Only the sync of the last advances the durable position.
         let file = self.unsynced[0];
         let covers = if self.unsynced.len() == 1 { self.written } else { self.durable };
         self.start(Purpose::Log, Op::Sync { file });
@@ -114,8 +116,7 @@ impl<D: Disk> Log<D> {
     /// Handles a failed write or sync. The records of an unwritten commit stay readable in memory.
     fn on_failed(&mut self, in_flight: InFlight, error: &io::Error) {
         match in_flight {
-            // None of the commit was acknowledged, and rewriting all of it leaves no part in an
-            // unknown state.
+            // None of the commit was acknowledged, and a full rewrite leaves no part undefined.
             InFlight::Commit { mut commit, .. } if is_out_of_space(error) => {
                 commit.bytes.resize(CommitHeader::bytes_of(&commit.bytes), 0);
                 self.queue_bytes += commit.bytes.len();
@@ -130,12 +131,12 @@ impl<D: Disk> Log<D> {
     }
 
     fn recycle(&mut self, buffer: Buffer) {
-        if self.pool.len() < 4 && buffer.capacity() <= COMMIT_BYTES_MAX * 2 {
+        if self.pool.len() < POOL_LEN_MAX && buffer.capacity() <= COMMIT_BYTES_MAX * 2 {
             self.pool.push(buffer);
         }
     }
 
-    fn set_durable(&mut self, position: LogPosition, end: (SegmentId, u32)) {
+    fn set_durable(&mut self, position: LogPosition, end: LogLocation) {
         assert!(position >= self.durable);
         assert!(position <= self.written, "a durable position was written");
         self.durable = position;

@@ -1,18 +1,16 @@
 //! A single read that covers several records located close together.
 
-use super::super::index::{Indexed, KeyId};
 use crate::disk::{BLOCK_BYTES, FileId};
+use crate::file::index::{Indexed, KeyId};
 
 /// Maximum size of a read that covers several records.
 pub(super) const BYTES_MAX: usize = 512 << 10;
-/// Maximum number of records per read. This many keys can be extracted in a fraction of a
-/// millisecond.
+/// Maximum records per read. This many keys can be extracted in a fraction of a millisecond.
 const COUNT_MAX: usize = 2 << 10;
 /// Largest gap that is read through instead of starting a new read: roughly what a disk transfers
 /// in the time of one additional operation.
 const GAP_BYTES_MAX: usize = 32 << 10;
 
-/// A record in a read.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Part {
     /// Index of the record in its window.
@@ -37,7 +35,6 @@ impl Part {
 /// A read and its records, in offset order.
 #[derive(Debug)]
 pub(super) struct Chunk {
-    /// Number of the window that the read belongs to.
     pub(super) window: u64,
     pub(super) file: FileId,
     /// Offset in the file, a multiple of [`BLOCK_BYTES`].
@@ -88,8 +85,8 @@ impl Chunk {
 mod tests {
     use gridkv_cluster::Version;
 
-    use super::super::super::index::Location;
     use super::*;
+    use crate::file::index::Location;
 
     fn part(file: u32, offset: usize, bytes: usize) -> Part {
         let offset = u32::try_from(offset).unwrap();

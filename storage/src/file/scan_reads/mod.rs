@@ -37,23 +37,21 @@ use gridkv_cluster::{Instant, Mutation, Token, Version};
 use self::chunk::{Chunk, Part};
 pub(super) use self::window::Content;
 use self::window::{ScanWindow, Unread};
+use super::FileStorage;
 use super::accepted::Visit;
 use super::format::{RECORD_HEADER_BYTES, SegmentId, read_key, read_record, record_bytes_max};
 use super::index::{Indexed, KeyId};
-use super::{FileStorage, is_past};
 use crate::backend::{ReadError, Ticket};
 use crate::disk::{BLOCK_BYTES, Buffer, Disk, Op, OpId};
 use crate::table::item::KEY_LEN_MAX;
 
 /// Maximum number of keys in a window.
 const COUNT_MAX: usize = 32 << 10;
-/// Number of keys selected for a window per event loop iteration, which takes less than a
-/// millisecond.
+/// Keys selected for a window per event loop iteration, which takes less than a millisecond.
 const COUNT_PER_TICK: usize = 4 << 10;
 /// Growth factor from one window of a scan to the next, up to [`COUNT_MAX`] keys.
 const GROWTH: usize = 8;
-/// A WAL of up to this many bytes is cheap to read in full, so its windows start at the maximum
-/// size.
+/// A WAL up to this size is cheap to read in full, so its windows start at the maximum size.
 const SMALL_LOG_BYTES: u64 = 64 << 20;
 /// With this many unread windows, further windows are only as long as a step.
 const LONG_WINDOW_COUNT_MAX: usize = 4;
@@ -80,7 +78,7 @@ pub(super) struct ScanReads {
     last_number: u64,
     in_flight: BTreeMap<OpId, Chunk>,
     in_flight_bytes: usize,
-    /// The number of the window that each ready ticket holds in memory.
+    /// The id of the window that each ready ticket holds in memory.
     pinned: BTreeMap<Ticket, u64>,
     buffers: Vec<Buffer>,
 }
@@ -90,7 +88,6 @@ impl ScanReads {
         !self.in_flight.is_empty()
     }
 
-    /// Returns true if the operation is a read for a scan.
     pub(super) fn is_for(&self, id: OpId) -> bool {
         self.in_flight.contains_key(&id)
     }
@@ -100,7 +97,6 @@ impl ScanReads {
         self.windows.iter().any(|it| it.selecting.is_some())
     }
 
-    /// Returns the memory used, in bytes.
     pub(super) fn bytes(&self) -> usize {
         let buffers: usize = self.buffers.iter().map(Buffer::capacity).sum();
         let windows: usize = self.windows.iter().map(ScanWindow::memory_bytes).sum();
@@ -138,9 +134,8 @@ impl ScanReads {
         self.in_flight_bytes < IN_FLIGHT_BYTES_MAX && self.in_flight.len() < IN_FLIGHT_COUNT_MAX
     }
 
-    /// Releases a ticket's hold on its window. Returns false if the ticket does not belong to a
-    /// scan.
-    fn release(&mut self, ticket: Ticket, now: Instant) -> bool {
+    /// Unpins a ticket's window. Returns false if the ticket does not belong to a scan.
+    pub(super) fn release(&mut self, ticket: Ticket, now: Instant) -> bool {
         let Some(number) = self.pinned.remove(&ticket) else { return false };
         let window = self.windows.iter_mut().find(|it| it.number == number);
         let window = window.expect("a window outlives its tickets");
@@ -180,8 +175,8 @@ impl<D: Disk> FileStorage<D> {
     /// Requests the keys from position `from` onwards. The caller needs at least the key `first`.
     pub(super) fn fetch_keys(&mut self, from: u64, first: KeyId, budget: usize) -> Ticket {
         let ticket = self.reads.ticket();
-        let being_read = |it: &&mut ScanWindow| {
-            it.content == Content::Keys && !it.is_read() && it.has_selected(first)
+        let being_read = |window: &&mut ScanWindow| {
+            window.content == Content::Keys && !window.is_read() && window.has_selected(first)
         };
         if let Some(window) = self.scan_reads.windows.iter_mut().find(being_read) {
             window.waiting.push(ticket);
@@ -291,8 +286,7 @@ impl<D: Disk> FileStorage<D> {
 
     /// Returns true if a key scan includes the record.
     pub(super) fn is_scannable(&self, indexed: &Indexed) -> bool {
-        let is_live = !indexed.is_tombstone && !is_past(indexed.expires_at, self.now);
-        is_live && !self.damaged_locations.contains(&indexed.location)
+        indexed.is_live(self.now) && !self.damaged_locations.contains(&indexed.location)
     }
 
     /// Submits reads, oldest window first, and makes the tickets of completed windows ready.
@@ -336,8 +330,7 @@ impl<D: Disk> FileStorage<D> {
         while let Some(Unread { item, full_len, .. }) = window.unread.last().copied() {
             let indexed =
                 window.key_id(item).and_then(|key_id| Some((key_id, self.index.find(key_id)?)));
-            // The key may have been deleted since it was selected, or the window may have been
-            // shortened.
+            // The key may have been deleted since it was selected, or the window shortened.
             let Some((key_id, indexed)) = indexed else {
                 window.unread.pop();
                 continue;
@@ -369,19 +362,18 @@ impl<D: Disk> FileStorage<D> {
         chunk
     }
 
-    /// Stores the key or record that the scan needs in the window. Returns false if `bytes` do not
-    /// contain it.
+    /// Copies a key or record into the window. Returns false if `bytes` do not contain it.
     fn take(&self, window: &mut ScanWindow, segment: SegmentId, part: &Part, bytes: &[u8]) -> bool {
-        let is_match = |key: &&[u8]| self.key_id(self.token_key.token(key), key) == part.key_id;
-        if !part.needs_value {
-            let key = read_key(bytes).filter(is_match);
-            return key.is_some_and(|key| {
-                window.put(part.item, &Mutation::new(key, None, part.indexed.version))
-            });
-        }
-        let record = read_record(segment, bytes).map(|record| record.mutation);
-        let record = record.filter(|it| it.version == part.indexed.version && is_match(&it.key));
-        record.is_some_and(|it| window.put(part.item, &it))
+        let version = part.indexed.version;
+        let record = if part.needs_value {
+            read_record(segment, bytes).map(|it| it.mutation).filter(|it| it.version == version)
+        } else {
+            read_key(bytes).map(|key| Mutation::new(key, None, version))
+        };
+        let is_match = |key: &[u8]| self.key_id(self.token_key.token(key), key) == part.key_id;
+        let Some(record) = record.filter(|it| is_match(it.key)) else { return false };
+        window.put(part.item, &record);
+        true
     }
 
     /// Handles the completion of a read for a scan.
@@ -433,10 +425,5 @@ impl<D: Disk> FileStorage<D> {
         let error = self.damaged(part.indexed.location);
         self.repair_from_cache(part.key_id, &part.indexed);
         Some(error)
-    }
-
-    /// Releases a scan's ticket. Returns false if the ticket does not belong to a scan.
-    pub(super) fn release_scan(&mut self, ticket: Ticket) -> bool {
-        self.scan_reads.release(ticket, self.log.now())
     }
 }

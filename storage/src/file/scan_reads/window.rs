@@ -12,8 +12,9 @@ use crate::file::index::{KeyId, Location};
 const BYTES_MAX: usize = 2 << 20;
 
 /// Selects what a window retains of each record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::file) enum Content {
+    #[default]
     Keys,
     Records,
 }
@@ -36,7 +37,6 @@ struct Bytes {
     version: Version,
 }
 
-/// A record that must still be read.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unread {
     pub(super) item: u32,
@@ -47,6 +47,7 @@ pub(super) struct Unread {
 }
 
 /// A range of index positions, with the keys or records read for it.
+#[derive(Default)]
 pub(super) struct ScanWindow {
     pub(super) number: u64,
     pub(super) content: Content,
@@ -72,29 +73,13 @@ pub(super) struct ScanWindow {
 
 impl ScanWindow {
     pub(super) fn new(content: Content, from: u64, count_max: usize) -> Self {
-        Self {
-            number: 0,
-            content,
-            from,
-            end: None,
-            selecting: None,
-            count_max,
-            items: Vec::new(),
-            bytes: Vec::new(),
-            unread: Vec::new(),
-            reading_count: 0,
-            waiting: Vec::new(),
-            pin_count: 0,
-            error: None,
-            used_at: Instant::ZERO,
-        }
+        Self { content, from, count_max, ..Self::default() }
     }
 
     pub(super) fn count(&self) -> usize {
         self.items.len()
     }
 
-    /// Returns true if more keys may be selected.
     pub(super) fn can_select_more(&self) -> bool {
         self.items.len() < self.count_max && self.bytes.len() < BYTES_MAX
     }
@@ -138,7 +123,6 @@ impl ScanWindow {
         Some(Mutation { key, value, value_type, version, expires_at: None })
     }
 
-    /// Returns the memory used, in bytes.
     pub(super) fn memory_bytes(&self) -> usize {
         self.items.capacity() * size_of::<Item>()
             + self.unread.capacity() * size_of::<Unread>()
@@ -153,8 +137,7 @@ impl ScanWindow {
         self.unread.push(Unread { item, location, full_len: None });
     }
 
-    /// Stores the contents of the most recently added record, which was already in memory and needs
-    /// no read.
+    /// Stores the most recently added record, which was already in memory and needs no read.
     pub(super) fn put_last(&mut self, record: &Mutation<'_>) {
         let last = self.unread.pop().expect("an unread item was added");
         self.put(last.item, record);
@@ -166,8 +149,8 @@ impl ScanWindow {
         self.unread.sort_unstable_by_key(|unread| Reverse(unread.location));
     }
 
-    /// Stores what was read of a record. Always returns true.
-    pub(super) fn put(&mut self, item: u32, record: &Mutation<'_>) -> bool {
+    /// Stores what was read of a record.
+    pub(super) fn put(&mut self, item: u32, record: &Mutation<'_>) {
         let Mutation { key, value, value_type, version, .. } = *record;
         // The window may have been shortened.
         if let Some(item) = self.items.get_mut(item as usize) {
@@ -178,7 +161,6 @@ impl ScanWindow {
             let (key_len, value_len) = (len(key), value.map(len));
             item.bytes = Some(Bytes { start, key_len, value_len, value_type, version });
         }
-        true
     }
 
     /// Requeues a record to be read on its own.

@@ -1,9 +1,6 @@
-//! The latency of a call does not grow with the size of the store, because large tasks are
-//! incremental.
+//! Large tasks are incremental, so the latency of a call does not grow with the size of the store.
 
-use super::kit::{Rig, SEGMENT_BYTES};
 use super::*;
-use crate::backend::Eviction;
 
 const VALUE: [u8; 100] = [7; 100];
 
@@ -19,8 +16,7 @@ fn largest_accepted_value_survives_a_crash() {
     let value = vec![8; len as usize];
     rig.set(b"key", &value);
     rig.commit();
-    disk.crash();
-    assert_eq!(rig.reopen(disk).read(b"key").unwrap(), Some(value));
+    assert_eq!(rig.crash(&disk).read(b"key").unwrap(), Some(value));
 }
 
 fn filled(disk: &SimulatedDisk, count: u64) -> FileStorage<SimulatedDisk> {
@@ -31,8 +27,7 @@ fn filled(disk: &SimulatedDisk, count: u64) -> FileStorage<SimulatedDisk> {
     store
 }
 
-/// Runs event loop iterations at a fixed time while memory reclamation has work, at most `count`
-/// times.
+/// Ticks until memory reclamation is done, at most `count` times. Returns the number of ticks.
 fn ticks(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
     let now = Instant::from_nanos(1 << 40);
     for done in 0..count {
@@ -44,7 +39,6 @@ fn ticks(store: &mut FileStorage<SimulatedDisk>, count: usize) -> usize {
     count
 }
 
-/// A lowered memory limit is reached incrementally, without requiring writes.
 #[test]
 fn lowered_bound_is_reached_without_writes() {
     let mut store = filled(&SimulatedDisk::new(1, Faults::NONE), 30_000);
@@ -65,8 +59,6 @@ fn lowered_bound_is_reached_without_writes() {
     assert_eq!(store.stats().key_count, 30_001);
 }
 
-/// A limit below the size of the index rejects new keys immediately and does not keep the core
-/// busy.
 #[test]
 fn bound_below_the_index_refuses_without_spinning() {
     let mut store = filled(&SimulatedDisk::new(2, Faults::NONE), 5_000);
@@ -76,7 +68,7 @@ fn bound_below_the_index_refuses_without_spinning() {
     let mutation = Mutation::new(b"new", Some(&VALUE), version);
     let refused = store.apply(contract::token_of(b"new"), &mutation, START);
     assert!(matches!(refused, Err(Error::OutOfMemory { .. })), "{refused:?}");
-    assert!(ticks(&mut store, 1_000) < 1_000, "what cannot be freed is not tried for ever");
+    assert!(ticks(&mut store, 1_000) < 1_000, "reclamation stops when nothing can be freed");
     assert_eq!(store.cache.stats().key_count, 0);
 }
 
@@ -99,7 +91,6 @@ fn cleared_store_is_freed_during_new_writes() {
     assert!(store.memory_bytes() < 1 << 18, "{} bytes are left", store.memory_bytes());
 }
 
-/// The expiry sweep stays within its budget.
 #[test]
 fn expiry_collection_keeps_its_budget() {
     let disk = SimulatedDisk::new(4, Faults::NONE);
@@ -108,10 +99,7 @@ fn expiry_collection_keeps_its_budget() {
     for number in 1..=20_000_u64 {
         let (key, version) = (number.to_be_bytes(), contract::version(number));
         let mutation = Mutation::new(&key, Some(b"v"), version).with_expiry(expires_at);
-        while let Err(Error::Busy(ticket)) = store.apply(contract::token_of(&key), &mutation, START)
-        {
-            contract::wait_for(&mut store, ticket);
-        }
+        contract::try_apply(&mut store, &mutation, START).unwrap();
     }
     let (budget, later) = (16 << 10, START + Duration::from_millis(2));
     let mut collected = 0;

@@ -6,12 +6,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::rc::Rc;
 
-use super::kit::{Rig, SEGMENT_BYTES, small};
 use super::*;
 use crate::disk::{BLOCK_BYTES, Buffer, Completion, Op, OpId};
 use crate::file::format::DATA_START;
 
-/// Records that arrive while a write is in flight go into a single commit.
 #[test]
 fn writes_during_a_commit_are_grouped() {
     let disk = SimulatedDisk::new(1, Faults::NONE);
@@ -21,7 +19,7 @@ fn writes_during_a_commit_are_grouped() {
         let before = rig.stats();
         rig.set(b"first", &round.to_be_bytes());
         rig.turn();
-        assert_eq!(disk.in_flight_count(), 1, "its write has begun");
+        assert_eq!(disk.in_flight_count(), 1, "the first commit is in flight");
         for number in 0..50_u32 {
             rig.set(&number.to_be_bytes(), &round.to_be_bytes());
         }
@@ -55,8 +53,7 @@ fn client_waits_for_two_commits_at_most() {
     assert!(rig.stats().sync_count > 100, "{} syncs", rig.stats().sync_count);
 }
 
-/// The blocks written since their file's header, each flagged if it belongs to the table of
-/// contents.
+/// The blocks written since their file's header, each flagged if it belongs to the TOC.
 #[derive(Debug, Default)]
 struct Written {
     blocks: BTreeMap<(FileId, u64), bool>,
@@ -71,7 +68,7 @@ impl Written {
 
     fn add(&mut self, file: FileId, offset: u64, bytes: u64) {
         if offset == 0 {
-            assert_eq!(bytes, DATA_START as u64, "a header is alone");
+            assert_eq!(bytes, DATA_START as u64, "a header is written on its own");
             self.header_count += 1;
             return self.clear_file(file);
         }
@@ -79,8 +76,7 @@ impl Written {
         for block in (offset..offset + bytes).step_by(BLOCK_BYTES) {
             self.block_count += 1;
             let before = self.blocks.insert((file, block), is_contents);
-            // A table of contents may be rewritten after a crash, because it holds no data of its
-            // own.
+            // A TOC may be rewritten after a crash, because it holds no data of its own.
             let is_allowed = before.is_none_or(|before| before && is_contents);
             assert!(is_allowed, "block {block} of file {} is written twice", file.0);
         }
@@ -163,7 +159,7 @@ fn blocks_are_written_once_per_file() {
 
 /// A client that writes once per millisecond and tracks which of its writes are not durable.
 struct Steady {
-    rig: Rig<SimulatedDisk>,
+    rig: Rig,
     now: Duration,
     /// Position and time of accepted writes that are not durable.
     waiting: VecDeque<(LogPosition, Duration)>,
@@ -215,7 +211,6 @@ impl Steady {
     }
 }
 
-/// Under steady load, every acknowledged write becomes durable within the interval.
 #[test]
 fn steady_load_is_durable_within_the_interval() {
     let interval = Duration::from_millis(100);

@@ -1,27 +1,21 @@
 //! Disk usage is bounded by the live data plus a few segments, under any load and across restarts.
 
-use std::collections::BTreeMap;
-
-use super::kit::{Rig, SEGMENT_BYTES};
 use super::*;
 
 const KEYS: u32 = 400;
 const VALUE_BYTES: usize = 1_000;
 
-type Model = BTreeMap<Vec<u8>, Vec<u8>>;
-
-fn assert_is_bounded(rig: &Rig<SimulatedDisk>) {
+fn assert_is_bounded(rig: &Rig) {
     let stats = rig.stats();
     let bound = stats.live_bytes * 3 / 2 + 4 * u64::from(SEGMENT_BYTES);
     assert!(stats.disk_bytes <= bound, "{} bytes on disk, {stats:?}", stats.disk_bytes);
 }
 
 /// Checks that the data survives a crash, and that disk usage is still bounded afterwards.
-fn assert_survives(mut rig: Rig<SimulatedDisk>, disk: &SimulatedDisk, model: &Model) {
+fn assert_survives(mut rig: Rig, disk: &SimulatedDisk, model: &Model) {
     rig.assert_holds(model);
     rig.commit();
-    disk.crash();
-    let mut rig = rig.reopen(disk.clone());
+    let mut rig = rig.crash(disk);
     assert_eq!(rig.recovered.damages, []);
     rig.assert_holds(model);
     rig.settle(disk);
@@ -29,10 +23,10 @@ fn assert_survives(mut rig: Rig<SimulatedDisk>, disk: &SimulatedDisk, model: &Mo
     rig.assert_holds(model);
 }
 
-fn overwrite(rig: &mut Rig<SimulatedDisk>, model: &mut Model, rounds: u32) {
+fn overwrite(rig: &mut Rig, model: &mut Model, rounds: u32) {
     for round in 0..rounds {
         for number in 0..KEYS {
-            let key = format!("key-{number}").into_bytes();
+            let key = key(number);
             let value = vec![(round + number) as u8; VALUE_BYTES];
             rig.set(&key, &value);
             model.insert(key, value);
@@ -69,13 +63,12 @@ fn compaction_catches_up_by_itself() {
 fn light_load_bytes_per_second(has_readers: bool, is_full: bool) -> f64 {
     let disk = SimulatedDisk::new(9, Faults::NONE);
     let mut rig = Rig::open(disk, setup(1 << 20, 0));
-    let key = |number: u32| format!("key-{number}").into_bytes();
     for number in 0..30_000 {
         // Overwrite a third, which is too little to trigger compaction under heavy writes.
         rig.set(&key(if number < 20_000 { number } else { number * 2 % 20_000 }), &[7; 1_000]);
         rig.turn();
     }
-    let compacted = |rig: &Rig<SimulatedDisk>| rig.stats().compacted_bytes;
+    let compacted = |rig: &Rig| rig.stats().compacted_bytes;
     let before = compacted(&rig);
     let mut started_at = None;
     loop {
@@ -113,7 +106,7 @@ fn live_segment_is_not_rewritten() {
         let disk = SimulatedDisk::new(8, Faults::NONE);
         let mut rig = Rig::open(disk.clone(), setup(segment_bytes, 0));
         for number in 0..count {
-            rig.set(format!("key-{number}").as_bytes(), &vec![7; value_bytes]);
+            rig.set(&key(number), &vec![7; value_bytes]);
             if number % 100 == 0 {
                 rig.turn();
             }
@@ -129,7 +122,7 @@ fn deleting_everything_leaves_a_few_segments() {
     let (mut rig, disk) = Rig::new(3);
     overwrite(&mut rig, &mut Model::new(), 2);
     for number in 0..KEYS {
-        rig.delete(format!("key-{number}").as_bytes());
+        rig.delete(&key(number));
         rig.turn();
     }
     rig.settle(&disk);
@@ -184,7 +177,7 @@ fn segments_over_restarts(seed: u64, keys_a_round: u32, ticks: u32, is_crash: bo
     let (mut model, mut segment_count_max) = (Model::new(), 0);
     for round in 0..30_u32 {
         for number in 0..keys_a_round {
-            let key = format!("key-{}", (round * 7 + number) % 60).into_bytes();
+            let key = key((round * 7 + number) % 60);
             if number % 3 == 2 {
                 rig.delete(&key);
                 model.remove(&key);

@@ -1,25 +1,15 @@
 //! Corruption is distinguished from torn writes. It is reported with its location, the corrupt
 //! files are kept, and all other records survive.
 
-use std::collections::BTreeMap;
-
-use super::kit::{Rig, SEGMENT_BYTES, small};
 use super::*;
 use crate::disk::BLOCK_BYTES;
-use crate::disk::Buffer;
 use crate::file::contents::Contents;
 use crate::file::format::{
     COMMIT_HEADER_BYTES, DATA_START, Entry, SegmentId, contents_bytes, read_contents, read_trailer,
 };
 
-pub(super) type Model = BTreeMap<Vec<u8>, Vec<u8>>;
-
-pub(super) fn key(number: u32) -> Vec<u8> {
-    format!("key-{number}").into_bytes()
-}
-
 /// Writes keys with 1 kB values, five per commit.
-fn fill(rig: &mut Rig<SimulatedDisk>, model: &mut Model, numbers: std::ops::Range<u32>, byte: u8) {
+fn fill(rig: &mut Rig, model: &mut Model, numbers: std::ops::Range<u32>, byte: u8) {
     for number in numbers {
         rig.set(&key(number), &[byte; 1_000]);
         model.insert(key(number), vec![byte; 1_000]);
@@ -31,7 +21,7 @@ fn fill(rig: &mut Rig<SimulatedDisk>, model: &mut Model, numbers: std::ops::Rang
 }
 
 /// Creates a WAL of five segments, the last of which is not sealed.
-pub(super) fn written(seed: u64) -> (Rig<SimulatedDisk>, SimulatedDisk, Model) {
+pub(super) fn written(seed: u64) -> (Rig, SimulatedDisk, Model) {
     let (mut rig, disk) = Rig::new(seed);
     let mut model = Model::new();
     fill(&mut rig, &mut model, 0..190, 1);
@@ -42,28 +32,23 @@ pub(super) fn written(seed: u64) -> (Rig<SimulatedDisk>, SimulatedDisk, Model) {
 }
 
 /// Creates a WAL of one unsealed segment with several commits.
-fn unsealed_log(seed: u64) -> (Rig<SimulatedDisk>, SimulatedDisk, Model) {
+fn unsealed_log(seed: u64) -> (Rig, SimulatedDisk, Model) {
     let (mut rig, disk) = Rig::new(seed);
     let mut model = Model::new();
     fill(&mut rig, &mut model, 0..30, 1);
     (rig, disk, model)
 }
 
-fn aligned(bytes: &[u8]) -> Buffer {
-    let mut buffer = Buffer::new();
-    buffer.extend_from_slice(bytes);
-    buffer
+fn only_damage(damages: &[Damage]) -> &Damage {
+    let [damage] = damages else { panic!("expected one corrupt region: {damages:?}") };
+    damage
 }
 
 fn flip_headers(disk: &SimulatedDisk, file: FileId) {
     [0, BLOCK_BYTES as u64].into_iter().for_each(|at| disk.flip_bit(file, at + 24, 0));
 }
 
-fn name(file: FileId) -> String {
-    format!("{:010}.log", file.0)
-}
-
-fn segment_of(rig: &Rig<SimulatedDisk>, file: FileId) -> u32 {
+fn segment_of(rig: &Rig, file: FileId) -> u32 {
     rig.store.log.file(file).id.0
 }
 
@@ -89,13 +74,9 @@ fn sealed_segment_with_damaged_contents_is_scanned() {
     disk.crash();
     disk.flip_bit(file, u64::from(SEGMENT_BYTES) - BLOCK_BYTES as u64 + 5, 0);
     let mut rig = rig.reopen(disk);
-    let damage = Damage {
-        file: name(file),
-        segment: Some(segment),
-        offset: u64::from(SEGMENT_BYTES),
-        bytes: 0,
-        what: "the table of contents of the segment",
-    };
+    let part = "the table of contents of the segment";
+    let damage =
+        Damage::new(file.name(), Some(SegmentId(segment)), SEGMENT_BYTES as usize, 0, part);
     assert_eq!(rig.recovered.damages, [damage]);
     assert_eq!(rig.stats().damaged_count, 1);
     assert_eq!(rig.stats().lost_count, 0);
@@ -109,12 +90,12 @@ fn damaged_value_fails_its_reads_and_no_others() {
     disk.crash();
     disk.flip_bit(file, offset + 500, 3);
     let found = check_offline(&disk);
-    let [found] = &found[..] else { panic!("one place is damaged: {found:?}") };
-    assert_eq!((&found.file, found.offset, found.what), (&name(file), offset, "records"));
+    let found = only_damage(&found);
+    assert_eq!((&found.file, found.offset, found.what), (&file.name(), offset, "records"));
     let mut rig = rig.reopen(disk);
     assert_eq!(rig.recovered.damages, [], "values are not read at the start");
     let error = rig.read(&key(3)).unwrap_err();
-    assert_eq!(error, ReadError::Damaged { file: name(file), offset });
+    assert_eq!(error, ReadError::Damaged { file: file.name(), offset });
     // Compaction may also have detected the corruption.
     assert!((1..=2).contains(&rig.stats().damaged_count));
     model.remove(&key(3));
@@ -132,10 +113,8 @@ fn damage_in_open_segment_spares_the_rest() {
     disk.crash();
     disk.flip_bit(file, offset + 100, 1);
     let mut rig = rig.reopen(disk);
-    let [found] = &rig.recovered.damages[..] else {
-        panic!("one place is damaged: {:?}", rig.recovered.damages)
-    };
-    assert_eq!((&found.file, found.segment, found.offset), (&name(file), Some(segment), offset));
+    let found = only_damage(&rig.recovered.damages);
+    assert_eq!((&found.file, found.segment, found.offset), (&file.name(), Some(segment), offset));
     assert_eq!((found.what, rig.recovered.torn_bytes), ("records", 0));
     assert_eq!(rig.stats().lost_count, 1);
     model.remove(&key(7));
@@ -151,9 +130,7 @@ fn damaged_header_of_durable_commit_costs_that_commit() {
     assert!(commit_at.is_multiple_of(BLOCK_BYTES as u64), "it is the first of its commit");
     disk.flip_bit(file, commit_at + 20, 1);
     let mut rig = rig.reopen(disk);
-    let [found] = &rig.recovered.damages[..] else {
-        panic!("one place is damaged: {:?}", rig.recovered.damages)
-    };
+    let found = only_damage(&rig.recovered.damages);
     assert_eq!((found.offset, rig.recovered.torn_bytes), (commit_at, 0));
     assert_eq!(rig.stats().lost_count, 1);
     (5..10).for_each(|number| assert!(model.remove(&key(number)).is_some()));
@@ -199,13 +176,8 @@ fn one_damaged_header_is_reported_and_costs_nothing() {
         } else {
             disk.flip_bit(file, at + 24, 0);
         }
-        let damage = Damage {
-            file: name(file),
-            segment: Some(1),
-            offset: 0,
-            bytes: BLOCK_BYTES as u64,
-            what: "one of the two headers of the segment",
-        };
+        let part = "one of the two headers of the segment";
+        let damage = Damage::new(file.name(), Some(SegmentId(1)), 0, BLOCK_BYTES, part);
         assert_eq!(check_offline(&disk), std::slice::from_ref(&damage));
         let mut rig = rig.reopen(disk.clone());
         assert_eq!(rig.recovered.damages, [damage]);
@@ -215,8 +187,7 @@ fn one_damaged_header_is_reported_and_costs_nothing() {
             fill(&mut rig, &mut model, 0..200, round);
             rig.settle(&disk);
         }
-        disk.crash();
-        let mut rig = rig.reopen(disk);
+        let mut rig = rig.crash(&disk);
         assert_eq!(rig.recovered.damages, [], "the file was used again");
         rig.assert_holds(&model);
     }
@@ -234,13 +205,7 @@ fn segment_without_headers_is_set_aside() {
     flip_headers(&disk, file);
     let quarantined_bytes = disk.bytes(file);
     let mut rig = rig.reopen(disk.clone());
-    let damage = Damage {
-        file: name(file),
-        segment: None,
-        offset: 0,
-        bytes: DATA_START as u64,
-        what: "the header of the segment",
-    };
+    let damage = Damage::new(file.name(), None, 0, DATA_START, "the header of the segment");
     assert_eq!(rig.recovered.damages, [damage]);
     assert_eq!(rig.stats().lost_count, 1);
     lost.iter().for_each(|number| assert!(model.remove(&key(*number)).is_some()));
@@ -248,8 +213,7 @@ fn segment_without_headers_is_set_aside() {
     for round in 2..6 {
         fill(&mut rig, &mut model, 0..200, round);
         rig.settle(&disk);
-        disk.crash();
-        rig = rig.reopen(disk.clone());
+        rig = rig.crash(&disk);
         assert_eq!(disk.bytes(file), quarantined_bytes, "it is not written to");
         assert_eq!(rig.recovered.damages.len(), 1);
         rig.assert_holds(&model);
@@ -277,7 +241,7 @@ fn torn_tail_is_truncated_without_damage_report() {
 
 /// Creates a WAL whose table of contents spans many chunks, for tests that tear its last commit.
 /// Returns the store, the disk, the active segment and the acknowledged data.
-fn torn(durability: Durability) -> (Rig<SimulatedDisk>, SimulatedDisk, SegmentId, Model) {
+fn torn(durability: Durability) -> (Rig, SimulatedDisk, SegmentId, Model) {
     let disk = SimulatedDisk::new(13, Faults::NONE);
     let mut rig = Rig::open(disk.clone(), Setup { durability, ..small() });
     let mut model = Model::new();
@@ -292,19 +256,14 @@ fn torn(durability: Durability) -> (Rig<SimulatedDisk>, SimulatedDisk, SegmentId
 }
 
 /// Writes the key `after` and crashes as soon as it is durable.
-fn acknowledge_and_crash(
-    rig: &mut Rig<SimulatedDisk>,
-    disk: &SimulatedDisk,
-    model: &mut Model,
-    torn: SegmentId,
-) {
+fn acknowledge_and_crash(rig: &mut Rig, disk: &SimulatedDisk, model: &mut Model, torn: SegmentId) {
     rig.set(b"after", b"acknowledged");
     model.insert(b"after".to_vec(), b"acknowledged".to_vec());
     rig.store.request_commit();
     rig.commit();
     let mut files = rig.store.log.files.iter().flatten();
-    let state = files.find(|file| file.id == torn).expect("it is there").state;
-    assert_eq!(state, State::Closing, "what was recovered is not sealed yet");
+    let state = files.find(|file| file.id == torn).expect("the segment exists").state;
+    assert_eq!(state, State::Closing, "the recovered segment is not sealed yet");
     disk.crash();
 }
 
@@ -355,7 +314,7 @@ fn records_after_a_hole_stay_absent() {
 
 fn open_error(disk: &SimulatedDisk) -> String {
     let before = disk.snapshot_image();
-    let Err(error) = Rig::try_open(disk.clone(), small()) else { panic!("it is refused") };
+    let Err(error) = Rig::try_open(disk.clone(), small()) else { panic!("opening must fail") };
     assert_eq!(disk.snapshot_image(), before, "nothing was changed");
     error.to_string()
 }
@@ -368,7 +327,7 @@ fn truncated_file_is_refused() {
     disk.truncate(file, u64::from(SEGMENT_BYTES) - 4_096);
     let expected =
         "has 61440 bytes instead of 65536: it was truncated, or belongs to another store";
-    assert_eq!(open_error(&disk), format!("{} {expected}", name(file)));
+    assert_eq!(open_error(&disk), format!("{} {expected}", file.name()));
 }
 
 #[test]
@@ -381,7 +340,7 @@ fn file_of_another_format_is_refused() {
         .for_each(|at| disk.corrupt(file, at + 16, &9_u32.to_le_bytes()));
     let expected =
         "has format 9, but this version reads formats 3 to 5: use the version that wrote it";
-    assert_eq!(open_error(&disk), format!("{} {expected}", name(file)));
+    assert_eq!(open_error(&disk), format!("{} {expected}", file.name()));
 }
 
 /// Recovery trusts the table of contents without reading the records, so the offline check must
@@ -411,8 +370,8 @@ fn check_finds_mismatched_contents() {
     bytes[at..].copy_from_slice(&written);
     disk.put(file, bytes);
     let found = check_offline(&disk);
-    let [damage] = &found[..] else { panic!("one segment is damaged: {found:?}") };
-    assert_eq!(damage.file, name(file));
+    let damage = only_damage(&found);
+    assert_eq!(damage.file, file.name());
     assert_eq!(damage.what, "the table of contents, which does not match the segment's records");
 }
 
@@ -430,8 +389,7 @@ fn file_with_live_damage_is_never_reused() {
         (0..500).for_each(|_| rig.turn_after(Duration::from_millis(10)));
         assert_eq!(disk.bytes(file), original_bytes, "round {round}");
         assert!(rig.read(&key(0)).is_err(), "its value is nowhere else");
-        disk.crash();
-        rig = rig.reopen(disk.clone());
+        rig = rig.crash(&disk);
     }
     model.keys().for_each(|key| assert!(rig.read(key).unwrap().is_some()));
 }
@@ -449,8 +407,7 @@ fn segment_with_damaged_contents_is_never_used_again() {
         fill(&mut rig, &mut model, 0..200, round);
         rig.settle(&disk);
         assert_eq!(disk.bytes(file), original_bytes, "round {round}");
-        disk.crash();
-        rig = rig.reopen(disk.clone());
+        rig = rig.crash(&disk);
         rig.assert_holds(&model);
     }
 }
@@ -485,10 +442,8 @@ fn duplicate_segment_is_harmless() {
         let (bytes, copy) = (disk.bytes(file).unwrap(), FileId(20));
         disk.put(copy, bytes.clone());
         let mut rig = rig.reopen(disk.clone());
-        let [found] = &rig.recovered.damages[..] else {
-            panic!("one file is too many: {:?}", rig.recovered.damages)
-        };
-        assert_eq!(found.file, name(copy));
+        let found = only_damage(&rig.recovered.damages);
+        assert_eq!(found.file, copy.name());
         assert_eq!(found.what, "the segment number, which another file also has");
         rig.assert_holds(&model);
         disk.crash();

@@ -1,9 +1,6 @@
 //! Failing and full disks: acknowledged writes survive, rejected writes are reported, and reads
 //! continue.
 
-use std::collections::BTreeMap;
-
-use super::kit::{Rig, SEGMENT_BYTES, small};
 use super::*;
 
 /// Number of event loop iterations that the store is given to react.
@@ -14,8 +11,7 @@ const TRIES_MAX: usize = 20_000;
 /// Returns the counts of all operations that modify a disk.
 fn write_counts(disk: &SimulatedDisk) -> [u64; 5] {
     let it = disk.counts();
-    let writes = [it.write_count, it.durable_write_count, it.sync_count];
-    [writes[0], writes[1], writes[2], it.create_count, it.delete_count]
+    [it.write_count, it.durable_write_count, it.sync_count, it.create_count, it.delete_count]
 }
 
 fn check_after_failure(durability: Durability, faults: Faults) {
@@ -50,8 +46,7 @@ fn check_after_failure(durability: Durability, faults: Faults) {
     assert_eq!(write_counts(&disk), before, "nothing is written after a failure");
     assert!(rig.store.durable() < rig.store.appended());
 
-    disk.crash();
-    let mut rig = rig.reopen(disk.clone());
+    let mut rig = rig.crash(&disk);
     for (key, value) in &model {
         assert_eq!(&rig.read(key).unwrap().unwrap(), value);
     }
@@ -60,14 +55,12 @@ fn check_after_failure(durability: Durability, faults: Faults) {
     rig.commit();
 }
 
-/// After a failed durable write, nothing more is written and all data stays readable.
 #[test]
 fn failed_write_makes_the_store_read_only() {
     check_after_failure(Durability::Commit, Faults { sync_failure: 1.0, ..Faults::NONE });
     check_after_failure(Durability::Commit, Faults { write_failure: 1.0, ..Faults::NONE });
 }
 
-/// After a failed sync, nothing more is written and all data stays readable.
 #[test]
 fn failed_sync_makes_the_store_read_only() {
     let durability = Durability::Interval(Duration::from_millis(5));
@@ -76,15 +69,11 @@ fn failed_sync_makes_the_store_read_only() {
 }
 
 /// Writes new keys until the disk is full, and returns their number.
-fn fill_up(rig: &mut Rig<SimulatedDisk>, model: &mut BTreeMap<Vec<u8>, Vec<u8>>) -> u32 {
+fn fill_up(rig: &mut Rig, model: &mut Model) -> u32 {
     fill_up_with(rig, model, 1_000)
 }
 
-fn fill_up_with(
-    rig: &mut Rig<SimulatedDisk>,
-    model: &mut BTreeMap<Vec<u8>, Vec<u8>>,
-    value_len: usize,
-) -> u32 {
+fn fill_up_with(rig: &mut Rig, model: &mut Model, value_len: usize) -> u32 {
     for number in 0_u32.. {
         let key = number.to_be_bytes();
         match rig.write(&key, Some(&vec![7; value_len]), None) {
@@ -103,7 +92,6 @@ fn full(segments: u64) -> Faults {
     Faults { capacity_bytes, ..Faults::NONE }
 }
 
-/// A full disk accepts deletions, and accepts writes again once space is available.
 #[test]
 fn full_disk_takes_deletions_and_recovers() {
     let (mut rig, disk) = Rig::new(2);
@@ -127,8 +115,7 @@ fn full_disk_takes_deletions_and_recovers() {
     rig.set(b"new", b"value");
     model.insert(b"new".to_vec(), b"value".to_vec());
     rig.commit();
-    disk.crash();
-    let mut rig = rig.reopen(disk);
+    let mut rig = rig.crash(&disk);
     rig.assert_holds(&model);
 }
 
@@ -159,8 +146,7 @@ fn full_replica_has_space_for_repairs() {
     rig.set(b"new", b"value");
     model.insert(b"new".to_vec(), b"value".to_vec());
     rig.commit();
-    disk.crash();
-    rig.reopen(disk).assert_holds(&model);
+    rig.crash(&disk).assert_holds(&model);
 }
 
 /// A failed file creation is not retried once the file is no longer needed.
@@ -186,7 +172,7 @@ fn previously_full_log_becomes_idle() {
 
 /// Deletes a key, waiting and retrying like a client. Returns false if the disk is full even for
 /// deletions.
-fn delete(rig: &mut Rig<SimulatedDisk>, key: &[u8]) -> bool {
+fn delete(rig: &mut Rig, key: &[u8]) -> bool {
     for _ in 0..TRIES_MAX {
         match rig.write(key, None, None) {
             Ok(_) => return true,
@@ -213,8 +199,7 @@ fn restarts_on_full_disk_reuse_last_file() {
             model.remove(&key[..]);
         }
         rig.commit();
-        disk.crash();
-        rig = rig.reopen(disk.clone());
+        rig = rig.crash(&disk);
         assert_eq!(rig.recovered.damages, []);
     }
     rig.assert_holds(&model);
@@ -241,10 +226,7 @@ fn deletions_free_a_full_disk_across_crashes() {
         rng.shuffle(&mut keys);
         for (number, key) in keys.into_iter().enumerate() {
             while !delete(&mut rig, &key.to_be_bytes()) {
-                assert!(
-                    has_crashed,
-                    "seed {seed}: only crashes use up what is kept for compaction"
-                );
+                assert!(has_crashed, "seed {seed}: only crashes exhaust compaction's reserve");
                 stuck_count += 1;
                 segment_count += 1;
                 disk.set_faults(full(segment_count));
@@ -270,7 +252,6 @@ fn deletions_free_a_full_disk_across_crashes() {
     assert!(stuck_count < 4, "{stuck_count} times");
 }
 
-/// A read error fails that read but not the next one.
 #[test]
 fn failed_read_does_not_fail_the_next() {
     let (mut rig, disk) = Rig::new(4);
@@ -292,7 +273,6 @@ fn failed_read_does_not_fail_the_next() {
     assert!(!rig.store.has_failed());
 }
 
-/// Waiters are woken when space becomes available.
 #[test]
 fn freed_space_wakes_the_waiters() {
     let (mut rig, _) = Rig::new(5);
@@ -310,7 +290,6 @@ fn freed_space_wakes_the_waiters() {
     assert!(waited > 5, "it waited {waited} times");
 }
 
-/// Waiters are woken when the WAL fails.
 #[test]
 fn failed_log_wakes_the_waiters() {
     let disk = SimulatedDisk::new(6, Faults::NONE);

@@ -19,10 +19,8 @@
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use super::kit::{Rig, SEGMENT_BYTES, small};
 use super::*;
 use crate::file::format::{FORMAT, FORMAT_MIN};
-use gridkv_cluster::ValueType;
 
 const LINE_BYTES: usize = 32;
 const EXPIRES_AFTER: Duration = Duration::from_secs(3_600);
@@ -56,18 +54,14 @@ fn write_directory() -> SimulatedDisk {
     rig.set(&long_key(), &[0xa5; 3_000]);
     rig.store.promise(PROMISED).unwrap();
     rig.commit();
-    while let Err(error) = rig.store.roll() {
-        let Error::Busy(ticket) = error else { panic!("{error}") };
-        rig.wait_for(ticket).unwrap();
-    }
+    rig.roll();
     rig.set(b"overwritten", b"after");
     rig.set(b"empty", b"");
     rig.commit();
     rig.delete(b"deleted");
     rig.set(b"unsealed", b"in the last segment");
     rig.commit();
-    let is_sealed = |rig: &Rig<SimulatedDisk>| rig.store.log.file(FileId(0)).state == State::Sealed;
-    while !is_sealed(&rig) {
+    while rig.store.log.file(FileId(0)).state != State::Sealed {
         rig.turn();
     }
     disk.crash();
@@ -92,10 +86,6 @@ fn dump(disk: &SimulatedDisk) -> String {
 /// Returns a disk with the files of a format's fixture.
 fn fixture(format: u32) -> SimulatedDisk {
     let text = std::fs::read_to_string(path(format)).expect("the fixture is checked in");
-    restore_dump(&text)
-}
-
-fn restore_dump(text: &str) -> SimulatedDisk {
     let disk = SimulatedDisk::new(2, Faults::NONE);
     let (mut file, mut bytes) = (FileId(0), Vec::new());
     for line in text.lines() {
@@ -128,9 +118,8 @@ fn written_log_matches_the_fixture() {
     let difference = lines.find(|(expected, found)| expected != found);
     assert!(
         difference.is_none() && expected.len() == found.len(),
-        "the bytes on disk are others than those of format {FORMAT}: {difference:?}. Nodes in use \
-         have the old ones. If the change is meant, raise FORMAT, and add a fixture beside the old \
-         one with UPDATE_FIXTURE=1"
+        "the bytes on disk differ from format {FORMAT}, which existing nodes use: {difference:?}. \
+         If the change is intended, increment FORMAT and add a fixture with UPDATE_FIXTURE=1"
     );
 }
 
@@ -167,10 +156,8 @@ fn read_fixture(format: u32) {
         let ticket = rig.store.load_now(contract::token_of(key), key).unwrap();
         let found = rig.store.peek(contract::token_of(key), key, rig.now).record().unwrap();
         let version = contract::version(version);
-        assert_eq!(
-            found,
-            Some(Record { value, version, expires_at, value_type: ValueType::String })
-        );
+        let expected = Record { value, version, expires_at, value_type: ValueType::String };
+        assert_eq!(found, Some(expected));
         rig.store.release(ticket);
     }
     let model = records.map(|(key, value, ..)| (key.to_vec(), value.to_vec()));

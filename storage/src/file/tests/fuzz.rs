@@ -4,7 +4,6 @@
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::kit::{Rig, SEGMENT_BYTES, small};
 use super::*;
 use crate::disk::{BLOCK_BYTES, Buffer};
 use crate::file::format::{
@@ -16,12 +15,6 @@ use crate::file::scan::scan;
 const FILES: u32 = 4;
 /// Maximum number of scan steps, and of reads that the scan may wait for.
 const SCAN_STEPS_MAX: usize = 2_000;
-
-fn aligned(bytes: &[u8]) -> Buffer {
-    let mut buffer = Buffer::new();
-    buffer.extend_from_slice(bytes);
-    buffer
-}
 
 /// Returns the files of a WAL with sealed segments, an unsealed segment, deletions and a clear.
 fn valid_files() -> Vec<Vec<u8>> {

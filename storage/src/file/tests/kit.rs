@@ -1,9 +1,11 @@
 //! Test harness: a store on a simulated disk, with helpers shared by many tests.
 
-use std::collections::BTreeMap;
+use std::path::Path;
 
 use super::*;
 use crate::backend::OnDisk;
+use crate::directory::{Directory, DirectorySettings};
+use crate::disk::{Buffer, IoPort, SyncMethod};
 
 /// Upper bound on the event loop iterations that any wait in these tests needs.
 const TICKS_MAX: usize = 20_000;
@@ -12,13 +14,41 @@ const IDLE_TICKS: usize = 120;
 
 pub(super) const SEGMENT_BYTES: u32 = 64 << 10;
 
-/// Returns a setup with small segments and almost no cache, so that reads go to the WAL.
+/// The expected keys and values of a store.
+pub(super) type Model = BTreeMap<Vec<u8>, Vec<u8>>;
+
+pub(super) fn key(number: u32) -> Vec<u8> {
+    format!("key-{number}").into_bytes()
+}
+
+pub(super) fn aligned(bytes: &[u8]) -> Buffer {
+    let mut buffer = Buffer::new();
+    buffer.extend_from_slice(bytes);
+    buffer
+}
+
+/// Creates a data directory on the real file system.
+pub(super) fn create_directory(path: &Path, shard_count: u16) -> Directory {
+    let settings =
+        DirectorySettings { shard_count, segment_bytes: SEGMENT_BYTES, token_secret: [7; 16] };
+    Directory::create(path, &settings).unwrap()
+}
+
+pub(super) fn open_shard(directory: &Directory, index: u16) -> FileStorage<DirectDisk> {
+    let disk = DirectDisk::open(&directory.shard(index), IoPort::new(), SyncMethod::Dsync).unwrap();
+    let range = ShardRange::new(index, directory.shard_count());
+    let token_key = directory.token_key();
+    let options = Options { range, token_key, ..contract::options(Tombstones::Keep) };
+    FileStorage::open(disk, setup(directory.segment_bytes(), 0), &options, START).unwrap().0
+}
+
+/// Returns options with small segments and almost no cache, so that reads go to the WAL.
 pub(super) fn small() -> Setup {
     setup(SEGMENT_BYTES, 0)
 }
 
 /// A store with its clocks and its next version.
-pub(super) struct Rig<D> {
+pub(super) struct Rig<D = SimulatedDisk> {
     pub(super) store: FileStorage<D>,
     pub(super) setup: Setup,
     pub(super) recovered: Recovered,
@@ -29,17 +59,9 @@ pub(super) struct Rig<D> {
     ready: BTreeMap<Ticket, Result<(), ReadError>>,
 }
 
-impl Rig<SimulatedDisk> {
-    /// Creates a store on a new disk, and returns it with a second handle to that disk.
-    pub(super) fn new(seed: u64) -> (Self, SimulatedDisk) {
-        let disk = SimulatedDisk::new(seed, Faults::NONE);
-        (Self::open(disk.clone(), small()), disk)
-    }
-}
-
 impl<D: Disk> Rig<D> {
     pub(super) fn open(disk: D, setup: Setup) -> Self {
-        Self::try_open(disk, setup).unwrap_or_else(|error| panic!("{error}"))
+        Self::try_open(disk, setup).unwrap()
     }
 
     pub(super) fn try_open(disk: D, setup: Setup) -> Result<Self, OpenFailure> {
@@ -55,14 +77,12 @@ impl<D: Disk> Rig<D> {
 
     /// Opens a store that keeps tombstones.
     pub(super) fn open_keeping(disk: D) -> Self {
-        let opened = Self::try_open_with(disk, small(), Tombstones::Keep);
-        opened.unwrap_or_else(|error| panic!("{error}"))
+        Self::try_open_with(disk, small(), Tombstones::Keep).unwrap()
     }
 
     /// Reopens the store from the data on its disk.
     pub(super) fn reopen(self, disk: D) -> Self {
-        let opened = Self::try_open_with(disk, self.setup, self.tombstones);
-        let opened = opened.unwrap_or_else(|error| panic!("{error}"));
+        let opened = Self::try_open_with(disk, self.setup, self.tombstones).unwrap();
         Self { now: self.now, version: self.version, ..opened }
     }
 
@@ -85,15 +105,21 @@ impl<D: Disk> Rig<D> {
 
     /// Writes a key, waiting and retrying like a client.
     pub(super) fn apply(&mut self, key: &[u8], value: Option<&[u8]>, expires_at: Option<WallTime>) {
-        loop {
-            match self.write(key, value, expires_at) {
-                Ok(_) => return,
-                Err(Error::Busy(ticket)) => {
-                    self.wait_for(ticket).expect("space is eventually freed");
-                }
-                Err(error) => panic!("{error}"),
-            }
+        while let Err(error) = self.write(key, value, expires_at) {
+            self.wait_if_busy(error);
         }
+    }
+
+    /// Rolls over to the next segment, waiting until one is available.
+    pub(super) fn roll(&mut self) {
+        while let Err(error) = self.store.roll() {
+            self.wait_if_busy(error);
+        }
+    }
+
+    fn wait_if_busy(&mut self, error: Error) {
+        let Error::Busy(ticket) = error else { panic!("{error}") };
+        self.wait_for(ticket).expect("space is eventually freed");
     }
 
     pub(super) fn set(&mut self, key: &[u8], value: &[u8]) {
@@ -139,18 +165,18 @@ impl<D: Disk> Rig<D> {
             }
             self.turn();
         }
-        panic!("a commit never ends");
+        panic!("the writes never become durable");
     }
 
     /// Returns the file and offset of a key's record.
     pub(super) fn location_of(&self, key: &[u8]) -> (FileId, u64) {
         let indexed = self.store.index.find(self.store.key_id(contract::token_of(key), key));
-        let location = indexed.expect("a test asks for a key that is there").location;
+        let location = indexed.expect("the key is in the index").location;
         (location.file, u64::from(location.offset))
     }
 
     pub(super) fn stats(&self) -> LogStats {
-        self.store.log_stats().expect("it has a log")
+        self.store.log_stats().expect("a file store has a WAL")
     }
 
     /// Reads a key, from memory or disk.
@@ -164,14 +190,13 @@ impl<D: Disk> Rig<D> {
             let result = self.wait_for(ticket);
             let found = self.peek(key);
             self.store.release(ticket);
-            match (result, found) {
-                (Err(error), _) => return Err(error),
-                (Ok(()), Ok(found)) => return Ok(found),
-                // The record was relocated in the meantime.
-                (Ok(()), Err(OnDisk)) => {}
+            result?;
+            // A record that was relocated in the meantime must be loaded again.
+            if let Ok(found) = found {
+                return Ok(found);
             }
         }
-        panic!("a record is never in memory");
+        panic!("the record is never loaded");
     }
 
     fn peek(&self, key: &[u8]) -> Result<Option<Vec<u8>>, OnDisk> {
@@ -179,7 +204,7 @@ impl<D: Disk> Rig<D> {
         Ok(record.map(|record| record.value.to_vec()))
     }
 
-    pub(super) fn assert_holds(&mut self, expected: &BTreeMap<Vec<u8>, Vec<u8>>) {
+    pub(super) fn assert_holds(&mut self, expected: &Model) {
         let found = contract::scan_all(&mut self.store, 100, self.now);
         let found: BTreeMap<_, _> = found.into_iter().map(|(_, key, value)| (key, value)).collect();
         assert_eq!(found.len(), expected.len(), "keys");
@@ -189,7 +214,19 @@ impl<D: Disk> Rig<D> {
     }
 }
 
-impl Rig<SimulatedDisk> {
+impl Rig {
+    /// Creates a store on a new disk, and returns it with a second handle to that disk.
+    pub(super) fn new(seed: u64) -> (Self, SimulatedDisk) {
+        let disk = SimulatedDisk::new(seed, Faults::NONE);
+        (Self::open(disk.clone(), small()), disk)
+    }
+
+    /// Simulates a power failure and recovers the store.
+    pub(super) fn crash(self, disk: &SimulatedDisk) -> Self {
+        disk.crash();
+        self.reopen(disk.clone())
+    }
+
     /// Returns true if an operation is in flight or work is due now.
     pub(super) fn is_active(&self, disk: &SimulatedDisk) -> bool {
         let now = Instant::from_nanos(self.clock);
@@ -207,7 +244,7 @@ impl Rig<SimulatedDisk> {
                 return;
             }
         }
-        panic!("the store never comes to rest: {:?}", self.stats());
+        panic!("the store never becomes idle: {:?}", self.stats());
     }
 
     /// Runs iterations as a node does: only after disk completions and at the store's deadlines.
@@ -222,6 +259,6 @@ impl Rig<SimulatedDisk> {
                 None => return,
             }
         }
-        panic!("the store never comes to rest: {:?}", self.stats());
+        panic!("the store never becomes idle: {:?}", self.stats());
     }
 }

@@ -6,10 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::rc::Rc;
 
-use super::kit::{Rig, small};
 use super::*;
 use crate::disk::{Buffer, Completion, Op, OpId};
-use crate::file::log::File;
 
 /// File metadata tracked by the test.
 #[derive(Debug, Default)]
@@ -34,7 +32,7 @@ impl Disk for LinkedDisk {
         let is_shared = links.shared.contains(&file);
         let is_release = match &op {
             Op::Create { .. } | Op::Write { .. } if is_shared => {
-                panic!("file {} has a second name and is written to", file.0)
+                panic!("write to hard-linked file {}", file.0)
             }
             Op::Delete { .. } => {
                 links.deleted_shared_count += u64::from(links.shared.remove(&file));
@@ -73,8 +71,7 @@ impl Disk for LinkedDisk {
     }
 }
 
-/// A store that keeps overwriting its keys so that files are freed and deleted, with event
-/// counters.
+/// A store that keeps overwriting its keys, so that files are freed and deleted.
 struct Churn {
     rig: Rig<LinkedDisk>,
     links: Rc<RefCell<Links>>,
@@ -100,21 +97,16 @@ impl Churn {
         }
         let listed = self.rig.store.record_files().unwrap();
         for file in self.links.borrow().leaving.values() {
-            assert!(!listed.contains(&file.name()), "file {} is listed and leaves", file.0);
+            assert!(!listed.contains(&file.name()), "file {} is listed during release", file.0);
             let is_releasing = self.rig.store.log.file(*file).state == State::Releasing;
             self.releasing_count += u64::from(is_releasing);
         }
     }
 
-    fn files_in(&self, states: &[State]) -> Vec<FileId> {
-        let files = (0..).map(FileId).zip(&self.rig.store.log.files);
-        let matches_state = |file: &Option<File>| file.is_some_and(|it| states.contains(&it.state));
-        files.filter(|(_, file)| matches_state(file)).map(|(number, _)| number).collect()
-    }
-
     /// Hard-links a file that is in one of these states.
     fn share_one(&mut self, states: &[State]) -> Option<FileId> {
-        let file = self.files_in(states).first().copied()?;
+        let log = &self.rig.store.log;
+        let (file, _) = log.numbered_files().find(|(_, file)| states.contains(&file.state))?;
         let is_quiet = !self.links.borrow().leaving.values().any(|it| *it == file);
         (is_quiet && self.links.borrow_mut().shared.insert(file)).then_some(file)
     }
@@ -127,11 +119,10 @@ fn free_or_deleted_file_is_not_listed() {
         for _ in 0..4_000 {
             churn.step();
         }
-        assert!(churn.releasing_count > 100, "{} seen leaving", churn.releasing_count);
+        assert!(churn.releasing_count > 100, "{} releases observed", churn.releasing_count);
     }
 }
 
-/// A free file that is hard-linked is deleted instead of being recycled.
 #[test]
 fn linked_free_file_is_deleted_not_reused() {
     for states in [&[State::Free][..], &[State::Sealed, State::Emptied]] {

@@ -20,6 +20,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use self::kit::*;
 use super::log::State;
 use super::*;
 use crate::backend::parts::*;
@@ -77,10 +78,8 @@ fn largest_segment_is_addressable_to_its_end() {
         set(&mut store, &key(number), &value(number), number + 1);
     }
     contract::wait_until_durable(&mut store);
-    let far = |store: &FileStorage<SimulatedDisk>| {
-        store.log.files.iter().flatten().map(|file| file.data_end).max().expect("there are files")
-    };
-    assert!(far(&store) > SEGMENT_BYTES_MAX as u32 - (1 << 20), "{} bytes in a file", far(&store));
+    let end_max = store.log.files.iter().flatten().map(|file| file.data_end).max().unwrap();
+    assert!(end_max > SEGMENT_BYTES_MAX as u32 - (1 << 20), "{end_max} bytes in a file");
     disk.crash();
     let (mut store, recovered) = open(&disk, &setup);
     assert_eq!(recovered.damages, []);
@@ -102,15 +101,8 @@ fn open(disk: &SimulatedDisk, setup: &Setup) -> (FileStorage<SimulatedDisk>, Rec
 }
 
 fn set(store: &mut FileStorage<SimulatedDisk>, key: &[u8], value: &[u8], number: u64) {
-    let version = contract::version(number);
-    let mutation = Mutation::new(key, Some(value), version);
-    loop {
-        match store.apply(contract::token_of(key), &mutation, START) {
-            Ok(_) => return,
-            Err(Error::Busy(ticket)) => contract::wait_for(store, ticket),
-            Err(error) => panic!("{error}"),
-        }
-    }
+    let mutation = Mutation::new(key, Some(value), contract::version(number));
+    contract::try_apply(store, &mutation, START).unwrap();
 }
 
 /// Recovery scans nothing after a clean shutdown, and only the last segment after a crash.
@@ -133,7 +125,7 @@ fn recovery_scans_at_most_the_last_segment() {
     contract::wait_until_durable(&mut store);
     disk.crash();
     let (store, recovered) = open(&disk, &setup);
-    assert!(!recovered.has_checkpoint, "a checkpoint tells of what was before");
+    assert!(!recovered.has_checkpoint, "the checkpoint is stale");
     assert_eq!((recovered.scanned_count, recovered.torn_bytes), (1, 0));
     assert_eq!(store.stats().key_count, 10_001);
 }

@@ -1,14 +1,11 @@
 //! A promise survives every change to the files that contain it.
 
-use super::kit::{Rig, SEGMENT_BYTES, small};
 use super::*;
-use crate::directory::{Directory, DirectorySettings};
-use crate::disk::{IoPort, SyncMethod};
-use crate::file::{Window, restore};
+use crate::disk::SyncMethod;
 
 const PROMISED: Version = contract::version(u64::MAX >> 1);
 
-fn overwrite(rig: &mut Rig<SimulatedDisk>) {
+fn overwrite(rig: &mut Rig) {
     for number in 0..2_000_u64 {
         rig.set(&(number % 100).to_be_bytes(), &[number as u8; 1_000]);
         rig.turn();
@@ -18,7 +15,7 @@ fn overwrite(rig: &mut Rig<SimulatedDisk>) {
 
 /// Creates a store whose promise exists only in headers, because the file with its record was
 /// recycled.
-fn promised_long_ago() -> (Rig<SimulatedDisk>, SimulatedDisk) {
+fn promised_long_ago() -> (Rig, SimulatedDisk) {
     let (mut rig, disk) = Rig::new(1);
     rig.set(b"first", b"v");
     rig.store.promise(PROMISED).unwrap();
@@ -31,7 +28,6 @@ fn promised_long_ago() -> (Rig<SimulatedDisk>, SimulatedDisk) {
     (rig, disk)
 }
 
-/// A promise survives crashes, the compaction of its file, and clean shutdowns.
 #[test]
 fn promise_survives_crashes_compaction_and_stops() {
     let (mut rig, disk) = promised_long_ago();
@@ -39,8 +35,7 @@ fn promise_survives_crashes_compaction_and_stops() {
         if round % 2 == 0 {
             rig.store.close();
         }
-        disk.crash();
-        rig = rig.reopen(disk.clone());
+        rig = rig.crash(&disk);
         assert_eq!(rig.recovered.has_checkpoint, round % 2 == 0);
         assert_eq!(rig.store.promised(), PROMISED);
         assert!(rig.store.version_max() < PROMISED);
@@ -50,12 +45,9 @@ fn promise_survives_crashes_compaction_and_stops() {
 }
 
 /// Returns the promise of a store that is restored from a snapshot.
-fn promised_by_a_snapshot(rig: &mut Rig<SimulatedDisk>, disk: &SimulatedDisk) -> Version {
+fn promised_by_a_snapshot(rig: &mut Rig, disk: &SimulatedDisk) -> Version {
     rig.store.pin();
-    while let Err(error) = rig.store.roll() {
-        let Error::Busy(ticket) = error else { panic!("{error}") };
-        rig.wait_for(ticket).unwrap();
-    }
+    rig.roll();
     rig.commit();
     rig.settle(disk);
     let (names, copy) = (rig.store.record_files().unwrap(), SimulatedDisk::new(2, Faults::NONE));
@@ -89,24 +81,11 @@ fn snapshot_carries_the_latest_promise() {
     }
 }
 
-pub(super) fn open_shard(directory: &Directory, index: u16) -> FileStorage<DirectDisk> {
-    let disk = DirectDisk::open(&directory.shard(index), IoPort::new(), SyncMethod::Dsync).unwrap();
-    let range = ShardRange::new(index, directory.shard_count());
-    let token_key = directory.token_key();
-    let options = Options { range, token_key, ..contract::options(Tombstones::Keep) };
-    let setup = setup(directory.segment_bytes(), 0);
-    FileStorage::open(disk, setup, &options, START).unwrap().0
-}
-
 #[test]
 fn restored_directory_keeps_the_promises_of_all_shards() {
-    let location = tempfile::tempdir().unwrap();
-    let make = |name: &str, shard_count| {
-        let new =
-            DirectorySettings { shard_count, segment_bytes: SEGMENT_BYTES, token_secret: [7; 16] };
-        Directory::create(&location.path().join(name), &new).unwrap()
-    };
-    let (from, to) = (make("from", 2), make("to", 3));
+    let root = tempfile::tempdir().unwrap();
+    let from = create_directory(&root.path().join("from"), 2);
+    let to = create_directory(&root.path().join("to"), 3);
     for (index, through) in [(0, contract::version(5)), (1, PROMISED)] {
         let mut store = open_shard(&from, index);
         store.promise(through).unwrap();

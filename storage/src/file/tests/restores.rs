@@ -4,10 +4,7 @@ use std::collections::BTreeSet;
 
 use gridkv_cluster::Slot;
 
-use super::kit::SEGMENT_BYTES;
-use super::promises::open_shard;
 use super::*;
-use crate::directory::{Directory, DirectorySettings};
 use crate::disk::SyncMethod;
 use crate::file::portions::{Portion, restore_portions};
 use crate::file::{Restored, Window, restore};
@@ -15,15 +12,8 @@ use crate::file::{Restored, Window, restore};
 /// One member missed a flush, and the others no longer have a record of it (seed 0x817d6).
 #[test]
 fn restore_omits_flushed_records() {
-    let location = tempfile::tempdir().unwrap();
-    let make = |name: &str| {
-        let new = DirectorySettings {
-            shard_count: 1,
-            segment_bytes: SEGMENT_BYTES,
-            token_secret: [7; 16],
-        };
-        Directory::create(&location.path().join(name), &new).unwrap()
-    };
+    let root = tempfile::tempdir().unwrap();
+    let make = |name: &str| create_directory(&root.path().join(name), 1);
     let from = [make("late"), make("flushed")];
     let mut late = open_shard(&from[0], 0);
     for number in [1, 3] {
@@ -45,12 +35,8 @@ fn restore_omits_flushed_records() {
 /// slots.
 #[test]
 fn portions_combine_the_wanted_slots_only() {
-    let location = tempfile::tempdir().unwrap();
-    let make = |name: &str, shard_count| {
-        let new =
-            DirectorySettings { shard_count, segment_bytes: SEGMENT_BYTES, token_secret: [7; 16] };
-        Directory::create(&location.path().join(name), &new).unwrap()
-    };
+    let root = tempfile::tempdir().unwrap();
+    let make = |name: &str, shard_count| create_directory(&root.path().join(name), shard_count);
     let keys = (0..=u8::MAX).map(|byte| [byte]);
     let low: Vec<[u8; 1]> = keys.filter(|key| Slot::of(key).number() < 8_192).take(3).collect();
     let [deleted, kept, foreign] = &low[..] else { panic!("half of all keys are low") };

@@ -1,7 +1,5 @@
 //! Scans of on-disk records, running concurrently with each other and with writes.
 
-use super::damage::key;
-use super::kit::*;
 use super::*;
 
 /// A scan that repeats its step after each wait and retains nothing in between.
@@ -18,7 +16,7 @@ impl Scanner {
     }
 
     /// Runs the next step, unless it has to wait.
-    fn advance(&mut self, rig: &mut Rig<SimulatedDisk>, ready: &mut Vec<Ticket>) {
+    fn advance(&mut self, rig: &mut Rig, ready: &mut Vec<Ticket>) {
         let Some(from) = self.from else { return };
         let ticket = self.waits_for;
         if let Some(ticket) = ticket {
@@ -56,11 +54,7 @@ impl Scanner {
 
 /// Runs scans to completion, calling `between` after each event loop iteration. Returns the number
 /// of iterations.
-fn run(
-    rig: &mut Rig<SimulatedDisk>,
-    scanners: &mut [Scanner],
-    mut between: impl FnMut(&mut Rig<SimulatedDisk>),
-) -> usize {
+fn run(rig: &mut Rig, scanners: &mut [Scanner], mut between: impl FnMut(&mut Rig)) -> usize {
     let mut ready = Vec::new();
     for turn in 0..50_000 {
         if scanners.iter().all(|scanner| scanner.from.is_none()) {
@@ -80,7 +74,7 @@ fn keys(count: u32) -> Vec<Vec<u8>> {
 }
 
 /// Creates a store that was closed and reopened, so that no records are in memory.
-fn cold(count: u32, value_bytes: usize) -> (Rig<SimulatedDisk>, SimulatedDisk) {
+fn cold(count: u32, value_bytes: usize) -> (Rig, SimulatedDisk) {
     let disk = SimulatedDisk::new(5, Faults::NONE);
     let mut rig = Rig::open(disk.clone(), setup(4 << 20, 0));
     for number in 0..count {

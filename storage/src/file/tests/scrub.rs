@@ -2,8 +2,7 @@
 
 use gridkv_cluster::anti_entropy::Stretch;
 
-use super::damage::{Model, key, written};
-use super::kit::Rig;
+use super::damage::written;
 use super::*;
 use crate::file::format::DATA_START;
 
@@ -14,7 +13,7 @@ fn scrubbing(
     seed: u64,
     cache_bytes_max: u64,
     corrupt: impl Fn(&SimulatedDisk, FileId, u64),
-) -> (Rig<SimulatedDisk>, SimulatedDisk, Model) {
+) -> (Rig, SimulatedDisk, Model) {
     let (mut rig, disk, model) = written(seed);
     disk.crash();
     rig.setup.scrub_interval = INTERVAL;
@@ -33,12 +32,12 @@ fn flip_value(disk: &SimulatedDisk, file: FileId, offset: u64) {
 }
 
 /// Runs 100 event loop iterations per second for `time`.
-fn pass(rig: &mut Rig<SimulatedDisk>, time: Duration) {
+fn pass(rig: &mut Rig, time: Duration) {
     (0..time.as_millis() / 10).for_each(|_| rig.turn_after(Duration::from_millis(10)));
 }
 
 /// Returns the versions that the store reports to anti-entropy.
-fn versions(rig: &Rig<SimulatedDisk>) -> BTreeSet<(Token, Version)> {
+fn versions(rig: &Rig) -> BTreeSet<(Token, Version)> {
     let mut found = BTreeSet::new();
     let span = Stretch { first: rig.store.range.first(), last: rig.store.range.last() };
     let next = rig.store.walk_versions(span, usize::MAX, &mut |token, version| {

@@ -1,7 +1,5 @@
 //! Disks on which even overwrites run out of space, and disks shared by several WALs.
 
-use super::damage::key;
-use super::kit::*;
 use super::*;
 
 /// Returns the fault settings of a copy-on-write disk.
@@ -9,7 +7,7 @@ fn copy_on_write(capacity_bytes: Option<u64>) -> Faults {
     Faults { is_copy_on_write: true, capacity_bytes, ..Faults::NONE }
 }
 
-fn get(rig: &mut Rig<SimulatedDisk>, key: &[u8]) -> Option<Vec<u8>> {
+fn get(rig: &mut Rig, key: &[u8]) -> Option<Vec<u8>> {
     rig.read(key).expect("reads need no free space")
 }
 
@@ -38,8 +36,7 @@ fn out_of_space_write_is_retried() {
         assert_eq!((rig.store.is_blocked(), rig.stats().full_count), (false, 0));
         rig.set(b"after", b"3");
         rig.commit();
-        disk.crash();
-        let mut rig = rig.reopen(disk.clone());
+        let mut rig = rig.crash(&disk);
         assert_eq!(rig.recovered.damages, []);
         for (key, value) in [(&b"before"[..], b"1"), (b"late", b"2"), (b"after", b"3")] {
             assert_eq!(get(&mut rig, key), Some(value.to_vec()), "seed {seed}");
@@ -72,8 +69,7 @@ fn recurring_shortage_loses_nothing() {
         rig.commit();
         assert!(!rig.store.has_failed() && disk.counts().full_count > 0);
         rig.assert_holds(&model);
-        disk.crash();
-        let mut rig = rig.reopen(disk.clone());
+        let mut rig = rig.crash(&disk);
         assert_eq!(rig.recovered.damages, []);
         rig.assert_holds(&model);
     }
@@ -82,8 +78,7 @@ fn recurring_shortage_loses_nothing() {
 /// If the store has only one file, deletions may use the space reserved for compaction.
 #[test]
 fn small_store_takes_deletions_after_a_start() {
-    let disk = SimulatedDisk::new(3, Faults::NONE);
-    let mut rig = Rig::open(disk.clone(), small());
+    let (mut rig, disk) = Rig::new(3);
     disk.set_faults(Faults { capacity_bytes: Some(0), ..Faults::NONE });
     let mut count = 0;
     while rig.write(&key(count), Some(&[1; 1_000]), None).is_ok() {
@@ -93,8 +88,7 @@ fn small_store_takes_deletions_after_a_start() {
     assert!(count >= 2, "{count} writes");
     for number in 0..2 {
         rig.store.close();
-        disk.crash();
-        rig = rig.reopen(disk.clone());
+        rig = rig.crash(&disk);
         assert_eq!(rig.write(&key(number), None, None), Ok(Applied::Won { replaced: true }));
         rig.commit();
     }

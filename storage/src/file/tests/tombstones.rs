@@ -1,26 +1,32 @@
 //! Deleted and expired records in a store that keeps tombstones.
 
-use super::kit::{Rig, SEGMENT_BYTES, small};
 use super::*;
-use crate::backend::Accepted;
+use crate::file::format::SegmentId;
 
-fn keeping(seed: u64) -> (Rig<SimulatedDisk>, SimulatedDisk) {
+fn keeping(seed: u64) -> (Rig, SimulatedDisk) {
     let disk = SimulatedDisk::new(seed, Faults::NONE);
     (Rig::open_keeping(disk.clone()), disk)
 }
 
-fn accepted(rig: &mut Rig<SimulatedDisk>, key: &[u8]) -> Option<Version> {
+fn accepted(rig: &mut Rig, key: &[u8]) -> Option<Version> {
     let accepted = rig.store.accepted(contract::token_of(key), key);
     accepted.version().ok().filter(|version| *version > Version::ZERO)
 }
 
-/// Rolls over to the next segment.
-fn roll(rig: &mut Rig<SimulatedDisk>) {
-    while let Err(error) = rig.store.roll() {
-        let Error::Busy(ticket) = error else { panic!("{error}") };
-        rig.wait_for(ticket).unwrap();
+fn roll(rig: &mut Rig) {
+    rig.roll();
+    rig.commit();
+}
+
+/// Overwrites one key until compaction has recycled the file that holds `segment`.
+fn churn_until_recycled(rig: &mut Rig, disk: &SimulatedDisk, segment: SegmentId) {
+    for round in 0..400 {
+        rig.set(b"often", &[round as u8; 1_000]);
+        rig.turn();
     }
     rig.commit();
+    rig.settle(disk);
+    assert!(rig.store.log.files.iter().flatten().all(|file| file.id != segment));
 }
 
 #[test]
@@ -48,15 +54,13 @@ fn expired_values_leave_the_disk() {
             let state = rig.store.accepted(contract::token_of(&key), &key);
             assert_eq!(state, Accepted::Ended(*version, expires_at));
         }
-        disk.crash();
-        rig = rig.reopen(disk.clone());
+        rig = rig.crash(&disk);
         rig.settle(&disk);
     }
 }
 
-/// Creates a store in which a clear record shares a file with a tombstone that is newer than the
-/// clear.
-fn cleared_with_a_tombstone() -> (Rig<SimulatedDisk>, SimulatedDisk) {
+/// Creates a store in which a clear record shares a file with a newer tombstone.
+fn cleared_with_a_tombstone() -> (Rig, SimulatedDisk) {
     let (mut rig, disk) = keeping(2);
     rig.set(b"cleared", b"v");
     rig.skip_version();
@@ -74,24 +78,15 @@ fn flush_outlives_the_file_that_records_it() {
     for is_reopened in [false, true] {
         let (mut rig, disk) = cleared_with_a_tombstone();
         if is_reopened {
-            disk.crash();
-            rig = rig.reopen(disk.clone());
+            rig = rig.crash(&disk);
         }
         roll(&mut rig);
         let cleared_in = rig.location_of(b"deleted").0;
         let id = rig.store.log.file(cleared_in).id;
         rig.set(b"deleted", b"is back");
         rig.commit();
-        for round in 0..400 {
-            rig.set(b"often", &[round as u8; 1_000]);
-            rig.turn();
-        }
-        rig.commit();
-        rig.settle(&disk);
-        let file = rig.store.log.files[cleared_in.0 as usize];
-        assert!(file.is_none_or(|file| file.id != id), "the file was used again");
-        disk.crash();
-        rig = rig.reopen(disk.clone());
+        churn_until_recycled(&mut rig, &disk, id);
+        rig = rig.crash(&disk);
         assert_eq!(accepted(&mut rig, b"cleared"), None, "reopened before: {is_reopened}");
         assert_eq!(accepted(&mut rig, b"stays"), Some(contract::version(3)));
         assert_eq!(rig.store.floor(), contract::version(2));
@@ -113,16 +108,8 @@ fn deletion_after_a_flush_persists() {
     roll(&mut rig);
     // The clear comes from a node whose clock is behind.
     rig.store.clear(contract::version(0)).unwrap();
-    for round in 0..400 {
-        rig.set(b"often", &[round as u8; 1_000]);
-        rig.turn();
-    }
-    rig.commit();
-    rig.settle(&disk);
-    let file = rig.store.log.files[file.0 as usize];
-    assert!(file.is_none_or(|file| file.id != id), "the file was used again");
-    disk.crash();
-    rig = rig.reopen(disk.clone());
+    churn_until_recycled(&mut rig, &disk, id);
+    rig = rig.crash(&disk);
     assert_eq!(accepted(&mut rig, b"deleted"), None);
     assert!(accepted(&mut rig, b"stays").is_some());
 }
@@ -149,12 +136,11 @@ fn expired_record_keeps_covering_older_ones() {
     for _ in 0..3 {
         assert_eq!(rig.store.peek(token, b"ended", rig.now), Lookup::Absent);
         rig.settle(&disk);
-        disk.crash();
-        rig = rig.reopen(disk.clone());
+        rig = rig.crash(&disk);
     }
     let still_exists =
         rig.store.log.files.iter().flatten().any(|it| it.id == id && it.has_records());
-    assert!(!still_exists, "its file is gone, and what it said is kept elsewhere");
+    assert!(!still_exists, "the segment was compacted");
     assert_eq!(rig.store.peek(token, b"ended", rig.now), Lookup::Absent);
 }
 

@@ -34,9 +34,9 @@ const SAMPLE_LEN: usize = 8;
 const SAMPLE_BUCKETS_MAX: usize = 16;
 /// Number of slots searched linearly when random sampling finds no key.
 const SEARCH_SLOTS: usize = 4_096;
-/// The window covers at least one in `WINDOW_SHARE` keys, and advances in `WINDOW_STEP_COUNT`
-/// steps.
+/// The window covers at least one in this many keys.
 const WINDOW_SHARE: u64 = 10;
+/// Number of steps in which the window slides over its own length.
 const WINDOW_STEP_COUNT: usize = 8;
 
 /// Returns true if the policy evicts only records with an expiry.
@@ -86,7 +86,6 @@ pub(super) struct Waiters {
     ticket_count: u64,
 }
 
-/// A write that is waiting for memory.
 struct Waiter {
     ticket: Ticket,
     needed_bytes: u64,
@@ -181,7 +180,8 @@ impl MemoryStorage {
         if fits(self, limit) {
             return Ok(false);
         }
-        let (mut count, count_max) = (0, EVICTIONS_PER_CALL.max(protected.len()));
+        let count_max = EVICTIONS_PER_CALL.max(protected.len());
+        let mut count = 0;
         // Do not evict while cleared tables hold memory, because freeing that memory loses no
         // records.
         if self.teardowns.is_empty() && self.can_free(needed_bytes, protected) {
@@ -196,8 +196,8 @@ impl MemoryStorage {
         Err(Error::OutOfMemory { used_bytes: self.memory_bytes(), max_bytes, needed_bytes })
     }
 
-    /// Returns true if anything can still be freed, and `needed_bytes` would fit if only the `protected`
-    /// records remained.
+    /// Returns true if anything can still be freed, and `needed_bytes` would fit if only the
+    /// `protected` records remained.
     fn can_free(&self, needed_bytes: u64, protected: &[Token]) -> bool {
         let (mut protected_bytes, mut spared_count) = (0, 0);
         for slot in protected.iter().filter_map(|token| self.table.find_token(*token)) {
@@ -261,8 +261,7 @@ impl MemoryStorage {
         }
     }
 
-    /// Evicts one record whose token is not in the sorted list `protected`. Returns false if it finds
-    /// none.
+    /// Evicts one record whose token is not in `protected` (sorted). Returns false on failure.
     pub(super) fn evict(&mut self, protected: &[Token], now: WallTime) -> bool {
         let Some(slot) = self.sample_victim(protected, now) else { return false };
         if let Some(lfu) = &mut self.lfu {

@@ -29,8 +29,8 @@ impl Cache {
     fn try_write(&mut self, number: u64, len: usize) -> Result<(), Error> {
         self.write_count += 1;
         let version = Version { timestamp: Timestamp(self.write_count), node: NodeId(1) };
-        let (key, value, expires_at) =
-            (&number.to_le_bytes(), vec![7; len], self.ttl.map(|it| self.now + it));
+        let (key, value) = (&number.to_le_bytes(), vec![7; len]);
+        let expires_at = self.ttl.map(|ttl| self.now + ttl);
         let mutation = Mutation::new(key, Some(&value), version).with_expiry(expires_at);
         self.store.apply(token_of(key), &mutation, self.now).map(drop)
     }
@@ -168,10 +168,8 @@ fn oversized_write_evicts_nothing() {
 fn cleared_memory_is_freed_before_any_record() {
     let mut cache = Cache::new(4 << 20, Eviction::Lfu);
     cache.fill(0..50_000, 100);
-    cache
-        .store
-        .clear(Version { timestamp: Timestamp(cache.write_count), node: NodeId(2) })
-        .unwrap();
+    let version = Version { timestamp: Timestamp(cache.write_count), node: NodeId(2) };
+    cache.store.clear(version).unwrap();
     cache.fill(0..30, 100_000);
     assert_eq!(cache.percent_left(0..30), 100);
 }

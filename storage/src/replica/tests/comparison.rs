@@ -17,13 +17,13 @@ fn written() -> Vec<(Token, Version)> {
     written
 }
 
-fn ask(world: &mut World, query: &ComparisonRequest) -> AlignedVec {
-    let encoded = query.encode();
+fn ask(world: &mut World, stretch: Stretch, newer_than: Timestamp, own: Summary) -> AlignedVec {
+    let encoded = ComparisonRequest { stretch, newer_than, own }.encode();
     let Mutation { key, value, .. } = mutation::access(&encoded).expect("it was just encoded");
     world.ask(1, PeerRequestKind::Compare, 1, key, value, 1);
     let Some((1, ReplyKind::Compared { is_complete: true }, Some(reply))) = world.settled().pop()
     else {
-        panic!("there is an answer");
+        panic!("expected a comparison reply");
     };
     reply
 }
@@ -40,20 +40,15 @@ fn comparison_finds_exactly_the_missing_records() {
     let missing: BTreeSet<_> = missing.filter(|it| !peer_versions.contains(it)).copied().collect();
     let mut received = BTreeSet::new();
     loop {
-        let query = ComparisonRequest {
-            stretch,
-            newer_than,
-            own: Summary::Versions(peer_versions.clone()),
-        };
-        let reply = ask(&mut world, &query);
+        let reply = ask(&mut world, stretch, newer_than, Summary::Versions(peer_versions.clone()));
         let reply = ComparisonReply::decode(&mutation::access(&reply).unwrap());
         let Ok(ComparisonReply::Records(records)) = reply else { panic!("{reply:?}") };
         for record in records.iter() {
             let (_, record) = record.unwrap();
-            assert!(received.insert((token_of(record.key), record.version)), "once");
+            assert!(received.insert((token_of(record.key), record.version)), "duplicate record");
         }
         let Some(next) = records.next else { break };
-        stretch = Stretch::new(next, stretch.last).expect("there is more");
+        stretch = Stretch::new(next, stretch.last).unwrap();
     }
     assert_eq!(received, missing);
 }
@@ -66,12 +61,7 @@ fn equal_digest_is_reported_as_same() {
     let mut digest = Digest::default();
     written[50..450].iter().for_each(|(token, version)| digest.add(*token, *version));
     for (digest, is_same) in [(digest, true), (Digest::default(), false)] {
-        let query = ComparisonRequest {
-            stretch,
-            newer_than: Timestamp::ZERO,
-            own: Summary::Digest(digest),
-        };
-        let reply = ask(&mut world, &query);
+        let reply = ask(&mut world, stretch, Timestamp::ZERO, Summary::Digest(digest));
         let reply = ComparisonReply::decode(&mutation::access(&reply).unwrap()).unwrap();
         assert_eq!(reply == ComparisonReply::Same, is_same, "{reply:?}");
     }
@@ -82,8 +72,12 @@ fn equal_digest_is_reported_as_same() {
 fn peer_learns_of_garbage_collected_deletions() {
     let mut world = World::with_values_on_disk();
     let settled = (0..4).fold((*world.view.topology).clone(), |topology, _| {
-        let change = Change::Settled(1, topology.collection.round, version(600).timestamp.0);
-        topology.after(&change).expect("it is allowed").expect("it changes something")
+        let change = Change::Settled {
+            id: 1,
+            round: topology.collection.round,
+            floor: version(600).timestamp.0,
+        };
+        topology.after(&change).unwrap().expect("the change is not a no-op")
     });
     let placement = Placement::new(&settled);
     world.view = View::new(Arc::new(settled), Arc::new(placement), world.view.own);
@@ -91,21 +85,10 @@ fn peer_learns_of_garbage_collected_deletions() {
     let mut peer_versions = vec![written()[0], (gone, version(600)), (new, version(601))];
     peer_versions.sort_unstable();
     let stretch = Stretch::new(Token::MIN, Token::MAX).unwrap();
-    let query = ComparisonRequest {
-        stretch,
-        newer_than: Timestamp::ZERO,
-        own: Summary::Versions(peer_versions),
-    };
-    let reply = ask(&mut world, &query);
-    let Ok(ComparisonReply::Records(records)) =
-        ComparisonReply::decode(&mutation::access(&reply).unwrap())
-    else {
-        panic!("versions are answered with records");
-    };
-    assert!(
-        records.gone().eq([(gone, version(600))]),
-        "excludes recent and locally present records"
-    );
+    let reply = ask(&mut world, stretch, Timestamp::ZERO, Summary::Versions(peer_versions));
+    let reply = ComparisonReply::decode(&mutation::access(&reply).unwrap());
+    let Ok(ComparisonReply::Records(records)) = reply else { panic!("{reply:?}") };
+    assert!(records.gone().eq([(gone, version(600))]), "excludes recent and present records");
 }
 
 /// Repeats the request until the range is complete. Returns the number of records and bytes in each
@@ -113,12 +96,9 @@ fn peer_learns_of_garbage_collected_deletions() {
 fn received(world: &mut World, newer_than: u64) -> Vec<(usize, usize)> {
     let (mut first, mut received) = (Token(0), Vec::new());
     loop {
-        let stretch = Stretch::new(first, Token(u64::MAX)).expect("there is more");
-        let own = Summary::Versions(Vec::new());
-        let query = ComparisonRequest { stretch, newer_than: Timestamp(newer_than), own };
-        let bytes = ask(world, &query);
-        let reply = mutation::access(&bytes).expect("an answer is a mutation");
-        let reply = ComparisonReply::decode(&reply);
+        let stretch = Stretch::new(first, Token::MAX).unwrap();
+        let bytes = ask(world, stretch, Timestamp(newer_than), Summary::Versions(Vec::new()));
+        let reply = ComparisonReply::decode(&mutation::access(&bytes).unwrap());
         let Ok(ComparisonReply::Records(records)) = reply else { panic!("{reply:?}") };
         received.push((records.iter().count(), bytes.len()));
         let Some(next) = records.next else { return received };

@@ -25,6 +25,16 @@ const EPOCH: u64 = 1;
 const CACHE_BYTES: u64 = 32 << 10;
 const TICK_COUNT_MAX: usize = 100_000;
 
+fn context(view: &View) -> Context<'_> {
+    Context {
+        started: WallTime::EPOCH,
+        view,
+        replica_state: ReplicaState::Serving,
+        is_complete: &|_| false,
+        wall: START,
+    }
+}
+
 struct World {
     shard: Replicated<u32>,
     disk: SimulatedDisk,
@@ -90,13 +100,7 @@ impl World {
         value: Option<&[u8]>,
         number: u64,
     ) {
-        let context = Context {
-            started: WallTime::EPOCH,
-            view: &self.view,
-            replica_state: ReplicaState::Serving,
-            is_complete: &|_| false,
-            wall: START,
-        };
+        let context = context(&self.view);
         let mutation = Mutation::new(key, value, version(number));
         let ask = PeerRequest { request, epoch: EPOCH, kind };
         self.shard.ask(&mut self.clock, &context, source, token_of(key), ask, &mutation);
@@ -113,7 +117,7 @@ impl World {
 
     fn take_replies(&mut self) {
         while let Some(Response { source, reply, record, .. }) = self.shard.poll_reply() {
-            assert_ne!(reply.request, 0, "who wants no answer gets none");
+            assert_ne!(reply.request, 0, "a one-way request gets no reply");
             self.replies.push((source, reply.kind, record));
         }
     }
@@ -122,14 +126,7 @@ impl World {
         self.now = self.now + Duration::from_micros(10);
         self.shard.store_mut().turn(self.now);
         while let Some((ticket, result)) = self.shard.store_mut().poll_ready() {
-            let context = Context {
-                started: WallTime::EPOCH,
-                view: &self.view,
-                replica_state: ReplicaState::Serving,
-                is_complete: &|_| false,
-                wall: START,
-            };
-            if !self.shard.on_ready(&mut self.clock, &context, ticket, &result) {
+            if !self.shard.on_ready(&mut self.clock, &context(&self.view), ticket, &result) {
                 // The anti-entropy reply was sent without waiting for this ticket.
                 self.shard.store_mut().release(ticket);
             }
@@ -147,7 +144,7 @@ impl World {
             }
             self.turn();
         }
-        panic!("it never settles");
+        panic!("the replica never became idle");
     }
 
     /// Writes more data than the cache holds, and waits until it is on disk.
@@ -165,15 +162,14 @@ impl World {
         let mut keys = (0..500).map(|number| format!("key:{number}").into_bytes());
         let store = self.shard.store();
         let is_found = |key: &Vec<u8>| store.peek(token_of(key), key, START).record().is_ok();
-        keys.find(|key| is_found(key) == is_in_memory).expect("there are both")
+        keys.find(|key| is_found(key) == is_in_memory).expect("only some keys are cached")
     }
 }
 
 fn value_of(record: Option<&AlignedVec>) -> Option<Vec<u8>> {
-    mutation::access(record?).expect("it was encoded here").value.map(<[u8]>::to_vec)
+    mutation::access(record?).unwrap().value.map(<[u8]>::to_vec)
 }
 
-/// A write is acknowledged only once it is durable.
 #[test]
 fn write_is_answered_only_when_durable() {
     let mut world = World::new(Durability::Commit);
@@ -197,15 +193,11 @@ fn promise_reply_waits_for_durable_watermark() {
     assert!(world.shard.store().promised() >= version(5));
     assert!(matches!(world.settled()[..], [(1, ReplyKind::Promised { .. }, None)]));
     world.ask(2, PeerRequestKind::Prepare, 1, b"other", None, 6);
-    let received = &world.replies[..];
-    assert!(
-        matches!(received, [(2, ReplyKind::Promised { .. }, None)]),
-        "it lies within the bound"
-    );
+    // The durable watermark already covers this ballot, so the reply is not held.
+    assert!(matches!(world.replies[..], [(2, ReplyKind::Promised { .. }, None)]));
     assert_eq!(world.shard.promise_count(), 2);
 }
 
-/// With `Durability::None`, no reply is held.
 #[test]
 fn weak_durability_holds_no_answer() {
     let mut world = World::new(Durability::None);
@@ -214,10 +206,9 @@ fn weak_durability_holds_no_answer() {
     assert!(world.shard.is_settled());
     (0..1_000).for_each(|_| world.turn());
     let durable = world.shard.store().durable();
-    assert!(durable < world.shard.store().appended(), "the store takes its time");
+    assert!(durable < world.shard.store().appended(), "the commit is deferred");
 }
 
-/// A changed durability takes effect on a store that was opened with a different one.
 #[test]
 fn changed_durability_applies_to_an_open_store() {
     let mut world = World::new(Durability::None);
@@ -241,7 +232,7 @@ fn messages_keep_their_order_per_key() {
     assert_eq!((world.shard.waiting_count(), world.replies.len()), (3, 0));
     assert!(world.shard.waiting_bytes() > 0);
     world.read(4, &cached);
-    assert_eq!(world.replies.len(), 1, "what is in the cache waits for nothing");
+    assert_eq!(world.replies.len(), 1, "a cached read does not wait");
     let replies = world.settled();
     let sources: Vec<u32> = replies.iter().map(|(source, ..)| *source).collect();
     assert_eq!(sources, [4, 1, 2, 3]);
@@ -250,7 +241,6 @@ fn messages_keep_their_order_per_key() {
     assert_eq!((world.shard.waiting_count(), world.shard.waiting_bytes()), (0, 0));
 }
 
-/// Messages that repeatedly wait for WAL space keep their order.
 #[test]
 fn repeated_waits_for_space_keep_order() {
     const COUNT: u32 = 400;
@@ -259,7 +249,7 @@ fn repeated_waits_for_space_keep_order() {
         world.write(source, b"key", &[7; 200 << 10], u64::from(source) + 1);
     }
     let waiting_count = world.shard.waiting_count();
-    assert!(waiting_count > 100, "there is more than the log takes at once");
+    assert!(waiting_count > 100, "the WAL applies backpressure");
     let value_bytes = waiting_count * (200 << 10);
     assert!((value_bytes..value_bytes * 2).contains(&world.shard.waiting_bytes()));
     let sources: Vec<u32> = world.settled().iter().map(|(source, ..)| *source).collect();
@@ -308,7 +298,7 @@ fn unreadable_record_fails_one_message() {
     let replies = world.settled();
     let refused = ReplyKind::Refused { epoch: EPOCH, reason: Reason::Failed };
     assert_eq!((replies[0].0, replies[0].1), (1, refused));
-    assert!(matches!(replies[1..], [(2, ReplyKind::Written { .. }, None)]), "a repair wants none");
+    assert!(matches!(replies[1..], [(2, ReplyKind::Written { .. }, None)]), "a repair is one-way");
 }
 
 #[test]
@@ -378,10 +368,8 @@ fn followers_see_changes_at_their_durability() {
         let mut next = reader.next();
         assert!(!world.shard.publish_changes(), "there are no followers");
         world.shard.set_changes(log);
-        let set = |key, number| {
-            let (value, version) = (Some(&b"value"[..]), version(number));
-            (token_of(key), Mutation::new(key, value, version))
-        };
+        let set =
+            |key, number| (token_of(key), Mutation::new(key, Some(b"value"), version(number)));
         world.write(1, b"a", b"value", 3);
         for (token, mutation) in [set(b"a", 2), set(b"b", 4)] {
             world.shard.apply(token, &mutation, START).unwrap();
@@ -405,6 +393,6 @@ fn followers_see_changes_at_their_durability() {
             });
             next = next.next();
         }
-        assert_eq!(seen, [3, 4, 5, 6, 9].map(version), "what an older write changes is nothing");
+        assert_eq!(seen, [3, 4, 5, 6, 9].map(version), "a superseded write is not logged");
     }
 }

@@ -195,7 +195,6 @@ impl HeapSlot {
         ((self.0 & STAMP_MASK) >> STAMP_SHIFT) as u16
     }
 
-    /// Returns the slot with a different stamp.
     #[inline]
     pub(crate) const fn with_stamp(self, stamp: u16) -> Self {
         debug_assert!(stamp < STAMP_COUNT);
@@ -288,7 +287,6 @@ pub(crate) struct Heap {
 }
 
 impl Heap {
-    /// Creates an empty heap.
     pub(super) fn new() -> Self {
         Self {
             arena: Arena::default(),
@@ -321,7 +319,6 @@ impl Heap {
         }
     }
 
-    /// Returns the item of a slot.
     #[inline]
     pub(crate) fn item(&self, slot: HeapSlot) -> Item<'_> {
         // SAFETY: the slot's cell holds an item, which can change only while the heap is borrowed
@@ -377,17 +374,15 @@ impl Heap {
         self.insert(mutation).with_stamp(slot.stamp())
     }
 
-    /// Modifies the value of an item in place if the new value suits its cell. Returns true on
-    /// success.
+    /// Modifies a value in place. Returns false if the new value needs a different cell.
     pub(super) fn patch(&mut self, slot: HeapSlot, patch: Patch<'_>) -> bool {
         let cell_bytes = self.bytes_of(slot);
-        assert!(!self.item(slot).is_tombstone(), "only a value is patched");
-        // SAFETY: the cell holds an item with a value, and the heap is borrowed exclusively. Any
-        // size that suits a cell fits into it.
+        assert!(!self.item(slot).is_tombstone(), "a tombstone cannot be patched");
+        // SAFETY: the cell holds an item with a value, and the heap is borrowed exclusively.
+        // `fits_cell` accepts only sizes that fit into the cell.
         unsafe { patch_item(self.address(slot), patch, |bytes| fits_cell(bytes, cell_bytes)) }
     }
 
-    /// Frees the cell of a slot.
     pub(super) fn free(&mut self, slot: HeapSlot) {
         let number = slot.cell();
         if slot.is_large() {
@@ -399,7 +394,7 @@ impl Heap {
             unsafe { self.arena.deallocate(large.address, large.bytes) };
             return;
         }
-        assert_eq!(self.hole_index(number), None, "a cell is freed once");
+        assert_eq!(self.hole_index(number), None, "double free of a cell");
         let cell_bytes = self.page(number).cell_bytes();
         let class = &mut self.classes[class_of(cell_bytes)];
         class.holes.push(number);
@@ -462,7 +457,8 @@ impl Heap {
         let class = &mut self.classes[class_of(cell_bytes)];
         let len = next_page_len(class.cell_count, cell_bytes);
         class.pages.push((number, len as u32));
-        (class.cell_count, class.allocated) = (class.cell_count + len, 0);
+        class.cell_count += len;
+        class.allocated = 0;
         let address = self.arena.allocate(page_bytes(len, cell_bytes));
         self.pages[number as usize] = Page::new(address, cell_bytes);
         Some(())
@@ -491,15 +487,14 @@ impl Heap {
             return;
         }
         let (number, len) = class.pages.pop().expect("a size class with cells has pages");
-        (class.cell_count, class.allocated) =
-            (class.cell_count - len as usize, class.last_page_len());
+        class.cell_count -= len as usize;
+        class.allocated = class.last_page_len();
         let page = std::mem::replace(&mut self.pages[number as usize], Page::NONE);
         self.free_numbers.push(number);
+        let bytes = page_bytes(len as usize, page.cell_bytes());
         // SAFETY: this extent was allocated by `add_page`, it holds no items, and its only
         // reference was just removed.
-        unsafe {
-            self.arena.deallocate(page.address(), page_bytes(len as usize, page.cell_bytes()));
-        };
+        unsafe { self.arena.deallocate(page.address(), bytes) };
     }
 
     /// Returns the physical memory in bytes, including holes and free extents.
@@ -529,7 +524,6 @@ impl Heap {
         self.step_class(*class)
     }
 
-    /// Performs or returns the next step of defragmenting one size class.
     fn step_class(&mut self, class: usize) -> HeapStep {
         let cells = &self.classes[class];
         let last = cells.last().filter(|_| cells.holes.len() > cells.cell_count / HOLE_SHARE);
@@ -553,7 +547,6 @@ impl Heap {
         self.item(HeapSlot(u64::from(cell)))
     }
 
-    /// Returns true if the slot refers to this cell.
     pub(super) const fn is_in(slot: HeapSlot, cell: u32) -> bool {
         !slot.is_large() && slot.cell() == cell
     }
@@ -562,11 +555,7 @@ impl Heap {
     pub(super) fn relocate(&mut self, slot: HeapSlot) -> HeapSlot {
         let cell_bytes = self.bytes_of(slot);
         let class = class_of(cell_bytes);
-        assert_eq!(
-            self.classes[class].last(),
-            Some(slot.cell()),
-            "only the last item of a size class is moved"
-        );
+        assert_eq!(self.classes[class].last(), Some(slot.cell()), "only the last item is moved");
         let hole = self.classes[class].holes.pop().expect("a sparse size class has holes");
         let from = with_exposed_provenance::<u8>(self.address(slot));
         let to = with_exposed_provenance_mut(self.cell_address(hole));

@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 
 use gridkv_cluster::{NodeId, Timestamp, Version, WallTime};
 use proptest::prelude::*;
+use proptest::{collection, option};
 
 use super::*;
 
@@ -64,14 +65,19 @@ fn assert_holds(heap: &Heap, slot: HeapSlot, mutation: &Mutation<'_>) {
 
 /// Generates lengths around the limits of short headers, cells and pages.
 fn len() -> impl Strategy<Value = usize> {
-    prop_oneof![4 => 0_usize..140, 1 => 480_usize..530, 1 => 16_300_usize..16_500, 1 => 60_000_usize..70_000]
+    prop_oneof![
+        4 => 0_usize..140,
+        1 => 480_usize..530,
+        1 => 16_300_usize..16_500,
+        1 => 60_000_usize..70_000,
+    ]
 }
 
 proptest! {
     #[test]
     fn overwritten_item_returns_the_new_data(
-        writes in proptest::collection::vec(
-            (proptest::option::of(len()), proptest::option::of(0..1_u64 << 48), any::<(u64, u16)>()), 1..8),
+        writes in collection::vec(
+            (option::of(len()), option::of(0..1_u64 << 48), any::<(u64, u16)>()), 1..8),
         key_len in len(), stamp in 0..STAMP_COUNT,
     ) {
         let (key, bytes) = (vec![3; key_len.min(1 << 16)], vec![5; 70_000]);
@@ -89,7 +95,7 @@ proptest! {
     /// After any sequence of writes, frees and moves, each key has its value and no cell is leaked.
     #[test]
     fn heap_matches_a_map_model(
-        steps in proptest::collection::vec((0_u16..600, proptest::option::of(len()), 1_usize..300), 1..40),
+        steps in collection::vec((0_u16..600, option::of(len()), 1_usize..300), 1..40),
     ) {
         let mut heap = Heap::new();
         let (mut slots, mut values) = (BTreeMap::new(), BTreeMap::new());

@@ -43,6 +43,7 @@ const STAMP_SWEEP_SECONDS: u32 = 1_024;
 /// Maximum age of an access stamp, in seconds. The higher values are headroom for stamps that keep
 /// aging until the next sweep, and for stamps written before the clock was set back.
 pub(crate) const STAMP_AGE_MAX: u16 = STAMP_COUNT - 2_048;
+/// A stamp up to this many seconds in the future counts as new, in case the clock was set back.
 const STAMP_STEP_BACK_MAX: u16 = 512;
 const _: () = assert!(STAMP_AGE_MAX >= 8 * 3_600, "access stamps must cover at least eight hours");
 
@@ -63,7 +64,6 @@ pub(crate) type TokenOf = Arc<dyn Fn(&[u8]) -> Token + Send + Sync>;
 pub(crate) struct Locator {
     /// The token range that the table covers.
     pub(crate) range: ShardRange,
-    /// Computes the token of a key.
     pub(crate) token_of: TokenOf,
 }
 
@@ -87,9 +87,7 @@ impl Items {
 /// Returns the access stamp for `now`: the seconds since the Unix epoch, modulo `STAMP_COUNT`.
 #[inline]
 pub(crate) const fn stamp_at(now: WallTime) -> u16 {
-    #[expect(clippy::cast_possible_truncation, reason = "the remainder is below u16::MAX")]
-    let stamp = (now.as_millis() / 1_000 % STAMP_COUNT as u64) as u16;
-    stamp
+    (now.as_millis() / 1_000 % STAMP_COUNT as u64) as u16
 }
 
 /// Returns the seconds elapsed since the stamp was set, capped at [`STAMP_AGE_MAX`].
@@ -137,8 +135,7 @@ const fn array_len_for(count: usize) -> usize {
 }
 
 /// A bucket index and a slot index packed into one integer, so that a lookup returns its result in
-/// a register. When it was returned through memory, three words were stored and two loaded, and the
-/// CPU stalled on the stores.
+/// a register. Returning it through memory causes a store-forwarding stall.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Cell(pub(super) NonZeroU32);
 
@@ -146,10 +143,6 @@ impl Cell {
     #[inline]
     pub(super) fn new(bucket: usize, slot: usize) -> Self {
         debug_assert!(slot < SLOT_COUNT && bucket < 1 << (u32::BITS - SLOT_BITS));
-        #[expect(
-            clippy::cast_possible_truncation,
-            reason = "an array that large would not fit in memory"
-        )]
         let number = (bucket as u32) << SLOT_BITS | (slot as u32 + 1);
         Self(NonZeroU32::new(number).expect("the encoded slot index is one-based"))
     }
@@ -221,7 +214,8 @@ impl Segment {
     }
 
     fn with_array(depth: u8, len: usize) -> Self {
-        Self { buckets: new_array(len), ..Self::new(depth) }
+        let buckets = std::iter::repeat_with(Bucket::new).take(len).collect();
+        Self { buckets, ..Self::new(depth) }
     }
 
     /// Returns the home bucket of a position, computed from the 32 bits after the prefix (padded
@@ -232,8 +226,8 @@ impl Segment {
         ((fraction * self.buckets.len() as u64) >> 32) as usize
     }
 
-    /// Returns the first position whose home is `bucket` or a later bucket. A result of 0 means the
-    /// end of the position space.
+    /// Returns the first position whose home is `bucket` or a later bucket, or 0 at the end of the
+    /// position space. `position` is any position in this segment, and supplies the prefix.
     pub(super) const fn first_position(&self, bucket: usize, inside: u64) -> u64 {
         let base = inside & !(u64::MAX >> self.depth);
         if bucket >= self.buckets.len() {
@@ -334,8 +328,7 @@ impl Segment {
         self.is_clustered
     }
 
-    /// Decides after a rehash whether the segment is clustered, given the sum of all probe
-    /// distances.
+    /// Decides after a rehash whether the segment is clustered.
     const fn update_clustering(&mut self, sum: usize) {
         let is_large = self.buckets.len() >= CLUSTERED_BUCKETS_MIN;
         self.is_clustered = is_large && sum > self.item_count as usize * CLUSTERED_DISTANCE;
@@ -354,7 +347,7 @@ impl Segment {
         slot
     }
 
-    /// Replaces the record in a cell with another record of the same key.
+    /// Replaces a record with another of the same key.
     pub(super) fn overwrite(
         &mut self,
         cell: Cell,
@@ -378,7 +371,6 @@ impl Segment {
         self.timestamp_max = self.timestamp_max.max(timestamp);
     }
 
-    /// Returns the length of the next larger array.
     const fn array_len_next(&self) -> usize {
         let len = self.buckets.len();
         array_len(len + len / 8 + 1)
@@ -462,10 +454,7 @@ impl Segment {
     /// Clamps old access stamps before they wrap around and appear recent. Returns true if a sweep
     /// was due.
     pub(super) fn sweep_stamps(&mut self, now: WallTime) -> bool {
-        #[expect(
-            clippy::cast_possible_truncation,
-            reason = "seconds are compared with wrapping arithmetic"
-        )]
+        // Truncation is harmless, because seconds are compared with wrapping arithmetic.
         let seconds = (now.as_millis() / 1_000) as u32;
         if seconds.wrapping_sub(self.stamps_swept_at) < STAMP_SWEEP_SECONDS {
             return false;
@@ -489,13 +478,10 @@ impl Segment {
     }
 
     pub(super) fn cells(&self) -> impl Iterator<Item = Cell> {
-        self.buckets
-            .iter()
-            .enumerate()
-            .flat_map(|(bucket, stored)| stored.occupied().map(move |slot| Cell::new(bucket, slot)))
+        self.cells_from(0)
     }
 
-    /// Iterates over the occupied cells, starting at bucket `choice` (modulo the bucket count) and
+    /// Iterates over the occupied slots, starting at bucket `choice` (modulo the bucket count) and
     /// wrapping around.
     pub(super) fn cells_from(&self, choice: usize) -> impl Iterator<Item = Cell> {
         let count = self.buckets.len();
@@ -510,7 +496,6 @@ impl Segment {
         self.buckets[cell.bucket()].slot(cell.slot())
     }
 
-    /// Replaces the heap slot stored in a cell.
     #[inline]
     pub(super) fn set_slot(&mut self, cell: Cell, slot: HeapSlot) {
         self.buckets[cell.bucket()].set_slot(cell.slot(), slot);
@@ -540,7 +525,6 @@ impl Segment {
         self.timestamp_max
     }
 
-    /// Returns true if an item may have expired.
     pub(super) fn is_due(&self, now: WallTime) -> bool {
         self.expiring_count != 0 && self.expiry_next <= now
     }
@@ -611,10 +595,6 @@ fn heavy_path(positions: &[u64], depth: u8, depth_max: u8) -> (u64, Vec<usize>) 
         }
     }
     (*remaining.first().expect("a segment being split is not empty"), counts)
-}
-
-fn new_array(len: usize) -> Box<[Bucket]> {
-    std::iter::repeat_with(Bucket::new).take(len).collect()
 }
 
 fn prefetch_items(buckets: &[Bucket], index: usize, heap: &Heap) {

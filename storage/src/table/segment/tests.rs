@@ -7,25 +7,21 @@ use proptest::prelude::*;
 use super::*;
 
 impl Segment {
-    /// Checks all invariants of the segment.
     pub(in crate::table) fn assert_invariants(&self, items: &Items) {
         let mut overflow_count = vec![0_u64; self.buckets.len()];
         let mut counts = (0, 0);
-        for cell in self.cells() {
-            let slot = self.slot(cell);
+        for location in self.cells() {
+            let slot = self.slot(location);
             let item = items.heap.item(slot);
             let token = items.token_of(item);
             let position = items.position_of(slot);
             let found = self.find(position, Tag::of(token.0), item.key(), &items.heap);
-            assert_eq!(found, Some((cell, slot)));
+            assert_eq!(found, Some((location, slot)));
             let last = self.probed(position, Tag::of(token.0), &items.heap);
             let has_candidate = self.buckets[last].candidates(Tag::of(token.0)).next().is_some();
-            assert!(
-                last == cell.bucket() || has_candidate,
-                "a search ahead ends where this one does"
-            );
+            assert!(last == location.bucket() || has_candidate, "the prefetch probe stopped early");
             let mut index = self.home(position);
-            while index != cell.bucket() {
+            while index != location.bucket() {
                 overflow_count[index] += 1;
                 index = self.next_bucket(index);
             }
@@ -37,16 +33,13 @@ impl Segment {
         }
         assert_eq!((self.item_count, self.expiring_count), counts);
         for (bucket, overflow_count) in self.buckets.iter().zip(overflow_count) {
-            assert!(
-                u64::from(bucket.overflow_count()) == overflow_count.min(255)
-                    || bucket.overflow_count() == 255
-            );
+            assert!([overflow_count, 255].contains(&bucket.overflow_count().into()));
         }
     }
 
     /// Returns the bucket at which a prefetch-only lookup stops.
     fn probed(&self, position: u64, tag: Tag, heap: &Heap) -> usize {
-        let mut probe = self.start_probe(position).expect("there is an item");
+        let mut probe = self.start_probe(position).expect("the segment has buckets");
         while let Some(next) = probe.advance(tag, heap) {
             probe = next;
         }
@@ -56,8 +49,8 @@ impl Segment {
     /// Checks that no item expires before `expiry_next`. Holds only while no sweep is in the
     /// segment.
     pub(in crate::table) fn assert_expiry_is_covered(&self, heap: &Heap) {
-        for cell in self.cells() {
-            let expires_at = heap.item(self.slot(cell)).expires_at();
+        for location in self.cells() {
+            let expires_at = heap.item(self.slot(location)).expires_at();
             assert!(expires_at.is_none_or(|expires_at| expires_at >= self.expiry_next));
         }
     }
@@ -97,8 +90,8 @@ proptest! {
             let found = segment.find(token, tag, &key, &items.heap);
             prop_assert_eq!(found.is_some(), model.contains_key(&token));
             match found {
-                Some((cell, _)) if !is_insertion => {
-                    let slot = segment.remove(cell, &items);
+                Some((location, _)) if !is_insertion => {
+                    let slot = segment.remove(location, &items);
                     items.heap.free(slot);
                     segment.shrink(&items);
                     model.remove(&token);
@@ -125,8 +118,8 @@ proptest! {
         for (depth, other) in (1..).zip(&new_segments) {
             prop_assert_eq!(other.depth, depth);
             other.assert_invariants(&items);
-            for cell in other.cells() {
-                let position = items.position_of(other.slot(cell));
+            for location in other.cells() {
+                let position = items.position_of(other.slot(location));
                 prop_assert_eq!((position ^ path).leading_zeros(), u32::from(depth) - 1);
             }
             item_count += other.item_count;
@@ -138,17 +131,17 @@ proptest! {
     }
 
     #[test]
-    fn homes_and_first_positions_agree(len in 1_usize..300, depth in 0_u8..=58, inside: u64) {
+    fn homes_and_first_positions_agree(len in 1_usize..300, depth in 0_u8..=58, position: u64) {
         let segment = Segment::with_array(depth, len);
-        let home = segment.home(inside);
+        let home = segment.home(position);
         prop_assert!(home < len);
-        let first = segment.first_position(home, inside);
-        prop_assert!(first <= inside);
+        let first = segment.first_position(home, position);
+        prop_assert!(first <= position);
         prop_assert_eq!(segment.home(first), home);
-        let next = segment.first_position(home + 1, inside);
+        let next = segment.first_position(home + 1, position);
         if next != 0 {
-            prop_assert!(next > inside);
-            let is_in_segment = (next ^ inside).leading_zeros() >= u32::from(depth);
+            prop_assert!(next > position);
+            let is_in_segment = (next ^ position).leading_zeros() >= u32::from(depth);
             prop_assert!(is_in_segment || next.trailing_zeros() >= 64 - u32::from(depth));
             if is_in_segment && depth <= 32 {
                 prop_assert_eq!(segment.home(next), home + 1);
@@ -217,13 +210,13 @@ fn age_saturates_and_never_wraps() {
     let mut segment = Segment::new(0);
     segment.grow(&items);
     assert_eq!(insert(&mut segment, &mut items, 7, None), 0);
-    let (cell, _) = segment.find(7, Tag::of(7), &7_u64.to_be_bytes(), &items.heap).unwrap();
-    segment.set_slot(cell, segment.slot(cell).with_stamp(stamp_at(start)));
+    let (location, _) = segment.find(7, Tag::of(7), &7_u64.to_be_bytes(), &items.heap).unwrap();
+    segment.set_slot(location, segment.slot(location).with_stamp(stamp_at(start)));
     for minutes in 0..60 * 24 {
         let now = start + Duration::from_secs(minutes * 60);
         segment.sweep_stamps(now);
         let seconds = u16::try_from(minutes * 60).unwrap_or(u16::MAX);
-        assert_eq!(stamp_age(segment.slot(cell).stamp(), now), seconds.min(STAMP_AGE_MAX));
+        assert_eq!(stamp_age(segment.slot(location).stamp(), now), seconds.min(STAMP_AGE_MAX));
     }
     let back = WallTime::from_millis(start.as_millis() - 60_000);
     assert_eq!(stamp_age(stamp_at(start), back), 0);

@@ -90,7 +90,6 @@ impl Node {
         list_bytes::<Entry>(self.entries.len()) + list_bytes::<Self>(self.children.capacity())
     }
 
-    /// Returns the memory used by this node and its descendants, in bytes.
     fn bytes_below(&self) -> u64 {
         self.bytes() + self.children.iter().map(Self::bytes_below).sum::<u64>()
     }
@@ -116,23 +115,17 @@ impl Node {
         let entries = &mut self.entries[first..first + run];
         let previous = entries[0];
         assert!(previous.child().is_none());
-        assert!(
-            entries.iter().all(|entry| *entry == previous),
-            "a run must belong to a single leaf"
-        );
+        assert!(entries.iter().all(|it| *it == previous), "a run must belong to a single leaf");
         entries.fill(leaf);
     }
 
     /// Returns the child node at an entry. A leaf entry is first replaced by a node of `bits` bits.
     fn child(&mut self, rest: u64, bits: u32) -> &mut Self {
         let at = (rest >> self.shift) as usize;
-        let child = match self.entries[at].child() {
-            Some(child) => child,
-            None => {
-                self.children.push(Self::new(bits, self.entries[at]));
-                self.children.len() - 1
-            }
-        };
+        let child = self.entries[at].child().unwrap_or_else(|| {
+            self.children.push(Self::new(bits, self.entries[at]));
+            self.children.len() - 1
+        });
         self.entries[at] = Entry::of_child(child);
         &mut self.children[child]
     }
@@ -176,12 +169,15 @@ impl Trie {
             bytes -= node.bytes();
             node.widen(bits_max);
             let child_count = node.children.len();
+            // Two lookups: the first may grow this node, which must be accounted before descending.
             node.child(rest, (bits_left - bits_max).min(NODE_BITS_MAX));
             bytes += node.bytes();
             let is_new = node.children.len() > child_count;
             node = node.child(rest, NODE_BITS_MAX);
             bytes += if is_new { node.bytes() } else { 0 };
-            (rest, bits_left, bits_max) = (rest << bits_max, bits_left - bits_max, NODE_BITS_MAX);
+            rest <<= bits_max;
+            bits_left -= bits_max;
+            bits_max = NODE_BITS_MAX;
         }
         bytes -= node.bytes();
         node.widen(bits_left);
@@ -196,8 +192,9 @@ impl Trie {
         let (mut rest, mut bits_left, mut bits_max) = (position, u32::from(depth), ROOT_BITS_MAX);
         while let Some(child) = node.entry(rest).child() {
             node = &node.children[child];
-            (rest, bits_left, bits_max) =
-                (rest << bits_max, bits_left.saturating_sub(bits_max), NODE_BITS_MAX);
+            rest <<= bits_max;
+            bits_left = bits_left.saturating_sub(bits_max);
+            bits_max = NODE_BITS_MAX;
         }
         let bits = bits_left.min(bits_max);
         let mut bytes = if bits > node.bits() { list_bytes::<Entry>(1 << bits) } else { 0 };
@@ -211,7 +208,6 @@ impl Trie {
         bytes
     }
 
-    /// Returns the memory used by the trie, in bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
     }

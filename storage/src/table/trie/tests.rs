@@ -23,7 +23,7 @@ fn assert_node(node: &Node, bits_max: u32) {
     assert_eq!(node.entries.len(), 1 << node.bits());
     assert!(node.children.is_empty() || node.bits() == bits_max);
     let children: Vec<_> = node.entries.iter().filter_map(|entry| entry.child()).collect();
-    assert_eq!(children.len(), node.children.len(), "a node stands at one entry");
+    assert_eq!(children.len(), node.children.len(), "a child occupies exactly one entry");
     node.children.iter().for_each(|child| assert_node(child, NODE_BITS_MAX));
 }
 
@@ -83,7 +83,6 @@ proptest! {
     }
 }
 
-/// Many leaves under one prefix do not grow any node beyond its limit.
 #[test]
 fn clustered_prefix_keeps_nodes_bounded() {
     let mut trie = Trie::new();

@@ -7,68 +7,55 @@
 use std::io::Write;
 use std::time::Duration;
 
-use clap::{Arg, ArgMatches, Command, value_parser};
+use clap::{Parser, value_parser};
 use gridkv_cluster::swim::Config;
 use gridkv_sim::scale::measure;
 use gridkv_sim::swim::{Options, detections, false_positives, join};
 
+/// Prints metrics of the membership protocol in simulated clusters.
+#[derive(Parser)]
+#[command(name = "swim_figures")]
+struct Cli {
+    /// Number of nodes in the cluster.
+    #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..))]
+    nodes: u32,
+    /// Number of nodes to kill, one after another.
+    #[arg(long, default_value_t = 100, value_parser = value_parser!(u32).range(1..))]
+    kills: u32,
+    /// Duration of the false positive measurement.
+    #[arg(long, default_value_t = 60, value_parser = value_parser!(u32).range(1..))]
+    minutes: u32,
+    /// Number of nodes that start simultaneously.
+    #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u32).range(1..))]
+    join: u32,
+    /// Measure only the cost of joins and departures on complete nodes, at these cluster sizes.
+    #[arg(long, value_delimiter = ',', value_parser = value_parser!(u32).range(2..1_000))]
+    scale: Vec<u32>,
+    /// Random seed.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+}
+
 fn main() {
-    let matches = command().get_matches();
-    if let Some(counts) = matches.get_many::<u32>("scale") {
-        return print_scale(counts.map(|count| *count as usize));
+    let cli = Cli::parse();
+    if !cli.scale.is_empty() {
+        return print_scale(cli.scale.iter().map(|count| *count as usize));
     }
-    let number = |name| *matches.get_one::<u32>(name).expect("it has a default");
-    let seed = *matches.get_one::<u64>("seed").expect("it has a default");
+    let seed = cli.seed;
     print_line(&format!("seed {seed}"));
-    print_detections(&matches, seed);
-    let (nodes, minutes) = (number("nodes") as usize, number("minutes"));
-    print_false_positives(nodes, minutes, seed);
-    let join_count = number("join") as usize;
+    print_detections(cli.nodes as usize, cli.kills as usize, seed);
+    print_false_positives(cli.nodes as usize, cli.minutes, seed);
+    let join_count = cli.join as usize;
     let joined = join(Options::lan(seed), join_count);
     print_line(&format!(
-        "\n{join_count} nodes started simultaneously converge after {} s; {} datagrams and {} exchanges each",
+        "\n{join_count} nodes started simultaneously converge after {} s; {} datagrams and {} \
+         exchanges each",
         seconds(joined.converged_after),
         joined.datagram_count / join_count as u64,
         joined.exchange_count / join_count as u64,
     ));
-    print_line(&format!(
-        "an additional node is known to all members after {} s",
-        seconds(joined.late_join_after)
-    ));
-}
-
-fn command() -> Command {
-    let number = |name: &'static str, help: &'static str, default: &'static str| {
-        let parser = value_parser!(u32).range(1..);
-        Arg::new(name)
-            .long(name)
-            .value_name("N")
-            .help(help)
-            .default_value(default)
-            .value_parser(parser)
-    };
-    Command::new("swim_figures")
-        .about("Prints metrics of the membership protocol in simulated clusters.")
-        .arg(number("nodes", "number of nodes in the cluster", "100"))
-        .arg(number("kills", "number of nodes to kill, one after another", "100"))
-        .arg(number("minutes", "duration of the false positive measurement", "60"))
-        .arg(number("join", "number of nodes that start simultaneously", "1000"))
-        .arg(
-            Arg::new("scale")
-                .long("scale")
-                .value_name("N,..")
-                .help("measure only the cost of joins and departures on complete nodes, at these cluster sizes")
-                .value_delimiter(',')
-                .value_parser(value_parser!(u32).range(2..1_000)),
-        )
-        .arg(
-            Arg::new("seed")
-                .long("seed")
-                .value_name("N")
-                .help("random seed")
-                .default_value("1")
-                .value_parser(value_parser!(u64)),
-        )
+    let late_join = seconds(joined.late_join_after);
+    print_line(&format!("an additional node is known to all members after {late_join} s"));
 }
 
 fn options(is_lifeguard: bool, loss_percent: u32, seed: u64) -> Options {
@@ -76,9 +63,7 @@ fn options(is_lifeguard: bool, loss_percent: u32, seed: u64) -> Options {
     Options { config, loss_percent, ..Options::lan(seed) }
 }
 
-fn print_detections(matches: &ArgMatches, seed: u64) {
-    let nodes = *matches.get_one::<u32>("nodes").expect("it has a default") as usize;
-    let kills = *matches.get_one::<u32>("kills").expect("it has a default") as usize;
+fn print_detections(nodes: usize, kills: usize, seed: u64) {
     print_line(&format!("\nfailure detection time in seconds, {kills} kills"));
     print_line("nodes  Lifeguard  first p50  first p99  last p50  last p99");
     for (count, is_lifeguard) in [(3, true), (3, false), (nodes, true), (nodes, false)] {

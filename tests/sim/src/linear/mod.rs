@@ -64,8 +64,8 @@ struct Call<'a> {
     completed: Option<Instant>,
 }
 
-/// Returns the operations that the search must consider, in invocation order. With `include_unobserved`, includes
-/// those whose effects were never observed.
+/// Returns the operations that the search must consider, in invocation order. Writes of unknown
+/// outcome that no read observed are omitted unless `include_unobserved` is set.
 fn relevant_calls<'a>(operations: &[&'a Operation], include_unobserved: bool) -> Vec<Call<'a>> {
     let mut seen: HashSet<&[u8]> = HashSet::new();
     for operation in operations {
@@ -103,6 +103,13 @@ fn relevant_calls<'a>(operations: &[&'a Operation], include_unobserved: bool) ->
     }
     calls.sort_by_key(|call| call.invoked);
     calls
+}
+
+/// A linearized call, with the search state needed to undo it.
+struct Step {
+    index: usize,
+    state: KeyState,
+    first: usize,
 }
 
 /// The state of the depth-first search for a linearization.
@@ -149,7 +156,7 @@ impl<'a> Search<'a> {
     /// Runs a depth-first search. It keeps its steps in `path` instead of recursing, so that long
     /// histories cannot overflow the stack.
     fn run(mut self) -> Verdict {
-        let mut path: Vec<(usize, KeyState, usize)> = Vec::new();
+        let mut path: Vec<Step> = Vec::new();
         let mut deepest: Vec<usize> = Vec::new();
         let mut next = 0;
         loop {
@@ -157,29 +164,26 @@ impl<'a> Search<'a> {
                 return Verdict::Linearizable;
             }
             if let Some(index) = self.next_candidate(next) {
-                let before = self.state.clone();
-                let first = self.first;
+                let step = Step { index, state: self.state.clone(), first: self.first };
                 self.take(index);
                 if self.visited.insert(self.state_hash()) {
                     if self.visited.len() > STATE_COUNT_MAX {
                         return Verdict::Undecided;
                     }
-                    path.push((index, before, first));
+                    path.push(step);
                     next = self.first;
                     continue;
                 }
-                self.undo(index, before, first);
+                self.undo(step);
                 next = index + 1;
                 continue;
             }
             if path.len() > deepest.len() {
-                deepest = path.iter().map(|(index, ..)| *index).collect();
+                deepest = path.iter().map(|step| step.index).collect();
             }
-            let Some((index, before, first)) = path.pop() else {
-                return Verdict::Violation(self.describe(&deepest));
-            };
-            self.undo(index, before, first);
-            next = index + 1;
+            let Some(step) = path.pop() else { return Verdict::Violation(self.describe(&deepest)) };
+            next = step.index + 1;
+            self.undo(step);
         }
     }
 
@@ -189,7 +193,7 @@ impl<'a> Search<'a> {
         let last = steps.iter().rev().take(4).rev();
         let last = last.map(|index| match self.calls.get(*index) {
             Some(call) => format!("\n  {:?}", call.operation),
-            None => "\n  its end".to_owned(),
+            None => "\n  expiry".to_owned(),
         });
         let remaining =
             (self.first..self.calls.len()).filter(|index| !self.is_done(*index)).take(8);
@@ -197,7 +201,7 @@ impl<'a> Search<'a> {
         let value = self.state.value.as_deref().map(text);
         let (last, remaining): (String, String) = (last.collect(), remaining.collect());
         let until = self.state.expires_at;
-        format!("after{last}\nit is {value:?} until {until:?}, and left are{remaining}")
+        format!("after{last}\nthe value is {value:?} with expiry {until:?}; remaining:{remaining}")
     }
 
     /// Returns the first call at or after `next` that can be linearized now. The index after the
@@ -231,7 +235,6 @@ impl<'a> Search<'a> {
         bound
     }
 
-    /// Returns `true` if the key may expire by `bound`.
     fn may_expire_by(&self, bound: Instant) -> bool {
         let Some(expires_at) = self.state.expires_at else { return false };
         self.drift_max.is_none_or(|drift_max| instant_of(expires_at - drift_max) <= bound)
@@ -276,13 +279,12 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Reverts the step that linearized the call at `index`.
-    fn undo(&mut self, index: usize, before: KeyState, first: usize) {
+    fn undo(&mut self, Step { index, state, first }: Step) {
         if let Some(call) = self.calls.get(index) {
             self.done[index / 64] &= !(1 << (index % 64));
             self.remaining += usize::from(call.completed.is_some());
         }
-        self.state = before;
+        self.state = state;
         self.first = first;
     }
 }

@@ -1,7 +1,8 @@
-use super::*;
-use crate::history::{OldValue, Operation};
 use gridkv_cluster::Version;
 use gridkv_cluster::quorum::Level;
+
+use super::*;
+use crate::history::OldValue;
 
 fn operation(kind: Kind, value: &str, from: u64, to: Option<u64>, outcome: OpOutcome) -> Operation {
     Operation {
@@ -151,7 +152,6 @@ fn read_at(value: Option<&str>, from_ms: u64) -> Operation {
     read(value, from_ms * 1_000_000, (from_ms + 1) * 1_000_000)
 }
 
-/// A key expires exactly once, within the clock drift of its expiry time.
 #[test]
 fn key_expires_once_within_the_drift() {
     let early = [expiring_write("a,", 0), read_at(None, 400)];

@@ -7,7 +7,7 @@ use super::{cleared, must_survive, newest_collected, operations_on};
 use crate::clients::key_of;
 use crate::world::World;
 
-pub(super) fn acknowledged_writes_survive(world: &mut World) {
+pub(super) fn check(world: &mut World) {
     let mut checked = 0;
     for key in 0..world.options.key_count {
         let name = key_of(key);

@@ -5,7 +5,7 @@ use super::later_writes_win;
 use crate::history::Kind;
 use crate::world::World;
 
-pub(super) fn deleted_values_stay_deleted(world: &mut World) {
-    let checked = later_writes_win::check(world, Kind::Delete);
+pub(super) fn check(world: &mut World) {
+    let checked = later_writes_win::check_reads(world, Kind::Delete);
     world.report.add("checked: deletions", checked);
 }

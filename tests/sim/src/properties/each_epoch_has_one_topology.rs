@@ -4,7 +4,7 @@ use gridkv_cluster::topology::Topology;
 
 use super::monitor::Monitor;
 
-pub(super) fn each_epoch_has_one_topology(monitor: &mut Monitor, topology: &Topology) {
+pub(super) fn check(monitor: &mut Monitor, topology: &Topology) {
     let first_seen = monitor.topologies.entry(topology.epoch).or_insert_with(|| topology.clone());
     assert_eq!(*first_seen, *topology, "two topologies of epoch {}", topology.epoch);
 }

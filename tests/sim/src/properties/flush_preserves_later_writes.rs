@@ -3,7 +3,7 @@
 
 use crate::world::World;
 
-pub(super) fn flush_preserves_later_writes(world: &mut World) {
+pub(super) fn check(world: &mut World) {
     // A clock that is wrong by more than the maximum drift produces lower versions, and concludes
     // too early that other clocks no longer do.
     if world.options.faults.wild_jump.is_some() {
@@ -15,7 +15,7 @@ pub(super) fn flush_preserves_later_writes(world: &mut World) {
         for write in world.history.operations.iter().filter(|it| it.invoked > replied) {
             let Some(version) = write.written() else { continue };
             checked += 1;
-            assert!(version > cleared, "it is removed by a flush that was over: {write:?}");
+            assert!(version > cleared, "an earlier flush covers this write: {write:?}");
         }
     }
     world.report.add("checked: writes after flushes", checked);

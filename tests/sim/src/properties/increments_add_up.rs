@@ -1,13 +1,14 @@
 //! A counter that was only incremented is at least the number of acknowledged increments, and at
 //! most that number plus the increments with an unknown outcome.
 
-use super::monitor::AppliedFlush;
-use super::operations_on;
-use crate::history::{Class, Kind, OpOutcome, Operation, number};
-use crate::world::World;
 use gridkv_cluster::Instant;
 
-pub(super) fn increments_add_up(world: &mut World) {
+use super::monitor::AppliedFlush;
+use super::{completed_before, majority, must_survive, operations_on};
+use crate::history::{Class, Kind, OpOutcome, number};
+use crate::world::World;
+
+pub(super) fn check(world: &mut World) {
     // Increments that started after the reply to the last flush cannot have been removed by it.
     let done = |it: &AppliedFlush| it.replied.or(it.installed_at);
     let Some(flushed) = world.removals().last().map_or(Some(Instant::ZERO), done) else { return };
@@ -18,15 +19,15 @@ pub(super) fn increments_add_up(world: &mut World) {
         // Check for data loss from the first operation on, because even the first increment may be
         // lost.
         let Some(first) = operations.first().filter(|_| is_counter) else { continue };
-        if !super::must_survive(world, first, usize::from(world.options.replica_count) / 2 + 1) {
+        if !must_survive(world, first, majority(world)) {
             continue;
         }
         let Some(last) = operations.iter().rfind(|it| it.kind == Kind::Read) else { continue };
         let OpOutcome::Found(found) = &last.outcome else { continue };
         let observed = found.as_ref().and_then(|it| it.1.as_deref()).map_or(0, number);
         let increments = || operations.iter().filter(|it| it.kind == Kind::Increment);
-        let is_done = |it: &&&Operation| it.invoked > flushed && is_done_before(it, last);
-        let done = increments().filter(is_done).count() as u64;
+        let acknowledged = increments().filter(|it| it.invoked > flushed && it.has_written());
+        let done = acknowledged.filter(|it| completed_before(it, last.invoked)).count() as u64;
         let possible = increments().filter(|it| it.may_have_written()).count() as u64;
         let unknown = possible - done;
         checked += 1;
@@ -36,8 +37,4 @@ pub(super) fn increments_add_up(world: &mut World) {
         );
     }
     world.report.add("checked: counters", checked);
-}
-
-fn is_done_before(increment: &Operation, read: &Operation) -> bool {
-    increment.has_written() && increment.completed.is_some_and(|at| at < read.invoked)
 }

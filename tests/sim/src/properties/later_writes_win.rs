@@ -4,38 +4,29 @@
 //! "Earlier" refers to real time as clients observe it. This property never inspects versions,
 //! because a version-based check would accept a later write that was assigned the smaller version.
 
-use super::{must_intersect, must_survive, operations_on, reach};
-use crate::history::{Kind, OpOutcome, Operation};
-use crate::world::World;
-use gridkv_cluster::Instant;
 use gridkv_cluster::quorum::Level;
 
-pub(super) fn later_writes_win(world: &mut World) {
-    let checked = check(world, Kind::Write);
+use super::{completed_before, must_intersect, must_survive, operations_on, reach};
+use crate::history::{Kind, OpOutcome, Operation};
+use crate::world::World;
+
+pub(super) fn check(world: &mut World) {
+    let checked = check_reads(world, Kind::Write);
     world.report.add("checked: reads after overwrites", checked);
 }
 
 /// Checks each read against the last acknowledged operation of this kind that precedes it. Returns
 /// the number of reads checked.
-pub(super) fn check(world: &World, kind: Kind) -> u64 {
+pub(super) fn check_reads(world: &World, kind: Kind) -> u64 {
     let mut checked = 0;
     for key in 0..world.options.key_count {
         let operations = operations_on(world, key);
-        let overwrites = |it: &&Operation| {
-            let is_majority = must_intersect(world, reach(world, it), reach(world, it));
-            it.kind == kind
-                && is_acknowledged(it)
-                && is_majority
-                && must_survive(world, it, it.needed)
-        };
-        let overwrites: Vec<&Operation> = operations.iter().copied().filter(overwrites).collect();
+        let mut overwrites = operations.clone();
+        overwrites.retain(|it| it.kind == kind && is_visible_to(world, it, it));
         for read in &operations {
             let OpOutcome::Found(found) = &read.outcome else { continue };
-            let is_seen = |it: &&&Operation| {
-                has_completed_by(it, read.invoked)
-                    && must_intersect(world, reach(world, it), reach(world, read))
-            };
-            let Some(later) = overwrites.iter().rfind(is_seen) else { continue };
+            let mut completed = overwrites.iter().filter(|it| completed_before(it, read.invoked));
+            let Some(later) = completed.rfind(|it| intersect(world, it, read)) else { continue };
             checked += 1;
             match found.as_ref().and_then(|(_, value)| value.as_deref()) {
                 Some(value) => check_value(world, &operations, later, read, value),
@@ -69,9 +60,9 @@ fn check_value(
 /// Checks that some operation could have removed the value that `later` wrote.
 fn check_absence(world: &World, all: &[&Operation], later: &Operation, read: &Operation) {
     let end = read.completed.unwrap_or(read.invoked);
-    let may_remove = |it: &&Operation| {
-        let removes = it.kind == Kind::Delete || it.expires_at.is_some();
-        removes && it.may_have_written() && it.invoked <= end && !precedes(world, it, later)
+    let may_remove = |op: &&Operation| {
+        let removes = op.kind == Kind::Delete || op.expires_at.is_some();
+        removes && op.may_have_written() && op.invoked <= end && !precedes(world, op, later)
     };
     let may_be_flushed = world.monitor.flushes.iter().any(|flush| {
         flush.started_at <= end && flush.done().is_none_or(|(replied, _)| replied >= later.invoked)
@@ -87,9 +78,8 @@ fn check_absence(world: &World, all: &[&Operation], later: &Operation, read: &Op
 
 /// Returns `true` if `consistency.md` guarantees that `later` wins over `earlier`.
 fn precedes(world: &World, earlier: &Operation, later: &Operation) -> bool {
-    let must_intersect = must_intersect(world, reach(world, earlier), reach(world, later));
-    if is_acknowledged(earlier) && must_intersect && must_survive(world, earlier, earlier.needed) {
-        return has_completed_by(earlier, later.invoked);
+    if is_visible_to(world, earlier, later) {
+        return completed_before(earlier, later.invoked);
     }
     // A plain write with an unknown outcome, or on too few replicas, is ordered by timestamp.
     let is_plain = earlier.kind == Kind::Write && earlier.level != Level::Linearizable;
@@ -101,10 +91,14 @@ fn precedes(world: &World, earlier: &Operation, later: &Operation) -> bool {
         && must_survive(world, earlier, 1)
 }
 
-fn is_acknowledged(operation: &Operation) -> bool {
-    matches!(operation.outcome, OpOutcome::Acknowledged(_))
+/// Returns `true` if `write` was acknowledged and must survive, and its quorum intersects that of
+/// `other`. A write is visible to itself only if its quorum is a majority.
+fn is_visible_to(world: &World, write: &Operation, other: &Operation) -> bool {
+    matches!(write.outcome, OpOutcome::Acknowledged(_))
+        && intersect(world, write, other)
+        && must_survive(world, write, write.needed)
 }
 
-fn has_completed_by(operation: &Operation, time: Instant) -> bool {
-    operation.completed.is_some_and(|at| at < time)
+fn intersect(world: &World, a: &Operation, b: &Operation) -> bool {
+    must_intersect(world, reach(world, a), reach(world, b))
 }

@@ -3,14 +3,15 @@
 //! installed its topology. A flush may leave a key unchanged if it got no reply, or if most of the
 //! key's replicas learn of it late.
 
+use gridkv_cluster::quorum::Level;
+
 use super::monitor::AppliedFlush;
-use super::{must_survive, operations_on};
+use super::{majority, must_survive, operations_on};
 use crate::history::{Class, Kind, OpOutcome, Operation};
 use crate::linear::{self, Verdict};
 use crate::world::World;
-use gridkv_cluster::quorum::Level;
 
-pub(super) fn linearizable_keys_have_linearizable_histories(world: &mut World) {
+pub(super) fn check(world: &mut World) {
     // A node with a wrong clock may expire keys at any time if it holds their only replicas.
     let has_wild_jumps = world.options.faults.wild_jump.is_some();
     let drift_max = (!has_wild_jumps).then_some(world.options.drift_max);
@@ -19,13 +20,12 @@ pub(super) fn linearizable_keys_have_linearizable_histories(world: &mut World) {
         if world.clients.classes[key] == Class::Mixed {
             continue;
         }
-        let operations = operations_on(world, key);
-        let mut linearizable: Vec<&Operation> =
-            operations.into_iter().filter(|it| it.level == Level::Linearizable).collect();
+        let mut linearizable = operations_on(world, key);
+        linearizable.retain(|it| it.level == Level::Linearizable);
         let Some(first) = linearizable.first().copied() else { continue };
         let flushes = flushes(world, key);
         linearizable.extend(&flushes);
-        if !must_survive(world, first, usize::from(world.options.replica_count) / 2 + 1) {
+        if !must_survive(world, first, majority(world)) {
             continue;
         }
         match linear::check(&linearizable, drift_max) {

@@ -3,13 +3,13 @@
 
 use crate::world::World;
 
-pub(super) fn membership_changes_complete(world: &World) -> Result<(), String> {
+pub(super) fn check(world: &World) -> Result<(), String> {
     if let Some(departure) = &world.departure {
         return Err(format!("a change has not ended: {departure:?}"));
     }
     for (node, process) in world.running() {
         let Some(topology) = process.topology().filter(|_| process.own().is_some()) else {
-            return Err(format!("n{node} is no member"));
+            return Err(format!("n{node} is not a member"));
         };
         let members = topology.members.len();
         let factor = usize::from(topology.replica_count).min(members);

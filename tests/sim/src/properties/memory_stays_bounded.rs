@@ -8,7 +8,7 @@ use crate::world::World;
 /// Limit on parked messages and on held replies: as many as all coordinators can have in flight.
 const HELD_MAX: usize = 20_000;
 
-pub(super) fn memory_stays_bounded(world: &mut World) {
+pub(super) fn check(world: &mut World) {
     let peak = world.monitor.peak;
     // Completed operations keep their slots while an earlier operation is still in flight.
     assert!(peak.ops <= 2 * OP_COUNT_MAX, "{peak:?}");

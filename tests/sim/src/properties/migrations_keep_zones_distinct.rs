@@ -8,7 +8,7 @@ use gridkv_cluster::topology::Topology;
 
 use super::monitor::Monitor;
 
-pub(super) fn migrations_keep_zones_distinct(monitor: &Monitor, topology: &Topology) {
+pub(super) fn check(monitor: &Monitor, topology: &Topology) {
     let Some(previous) = monitor.topologies.get(&(topology.epoch - 1)) else { return };
     let zone_count = |nodes: &[u16]| {
         let members = nodes.iter().filter_map(|node| topology.by_node(NodeId(*node)));

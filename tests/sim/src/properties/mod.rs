@@ -34,13 +34,11 @@ pub mod tombstones_outlast_late_writes;
 pub mod unapplied_writes_are_never_visible;
 pub mod version_identifies_one_value;
 
-use gridkv_cluster::Version;
 use gridkv_cluster::quorum::Level;
+use gridkv_cluster::{Instant, Version};
 
 pub(super) use self::linearizable_keys_have_linearizable_histories::flushes;
 pub(super) use self::quorums_count_only_valid_replies::quorums_count_only_valid_replies;
-use self::recovering_members_do_not_vote::recovering_members_do_not_vote;
-use self::rejected_repairs_are_retried::rejected_repairs_are_retried;
 pub(super) use self::replicas_converge_after_healing::replicas_match_before_reads;
 pub(super) use self::replicas_keep_acknowledged_writes::replicas_keep_acknowledged_writes;
 pub(super) use self::tombstones_are_collected::tombstones_are_collected;
@@ -50,31 +48,29 @@ use super::world::World;
 
 /// Checks that the cluster is healthy after the faults have stopped. The error says why it is not.
 pub(super) fn check_health(world: &World) -> Result<(), String> {
-    reachable_nodes_are_considered_alive::reachable_nodes_are_considered_alive(world)?;
-    nodes_agree_on_the_ring_after_healing::nodes_agree_on_the_ring_after_healing(world)?;
-    membership_changes_complete::membership_changes_complete(world)?;
-    nodes_recover_lost_data::nodes_recover_lost_data(world)?;
-    operations_complete::operations_complete(world)
+    reachable_nodes_are_considered_alive::check(world)?;
+    nodes_agree_on_the_ring_after_healing::check(world)?;
+    membership_changes_complete::check(world)?;
+    nodes_recover_lost_data::check(world)?;
+    operations_complete::check(world)
 }
 
 /// Checks the end-of-run properties.
 pub(super) fn check(world: &mut World) {
-    unapplied_writes_are_never_visible::unapplied_writes_are_never_visible(world);
-    version_identifies_one_value::version_identifies_one_value(world);
-    quorum_reads_see_acknowledged_writes::quorum_reads_see_acknowledged_writes(world);
-    acknowledged_writes_survive::acknowledged_writes_survive(world);
-    later_writes_win::later_writes_win(world);
-    deleted_values_stay_deleted::deleted_values_stay_deleted(world);
-    flush_preserves_later_writes::flush_preserves_later_writes(world);
-    flush_removes_earlier_writes::flush_removes_earlier_writes(world);
-    replicas_converge_after_healing::replicas_converge_after_healing(world);
-    linearizable_keys_have_linearizable_histories::linearizable_keys_have_linearizable_histories(
-        world,
-    );
-    increments_add_up::increments_add_up(world);
-    backups_contain_acknowledged_writes::backups_contain_acknowledged_writes(world);
-    scans_return_every_stable_key::scans_return_every_stable_key(world);
-    memory_stays_bounded::memory_stays_bounded(world);
+    unapplied_writes_are_never_visible::check(world);
+    version_identifies_one_value::check(world);
+    quorum_reads_see_acknowledged_writes::check(world);
+    acknowledged_writes_survive::check(world);
+    later_writes_win::check(world);
+    deleted_values_stay_deleted::check(world);
+    flush_preserves_later_writes::check(world);
+    flush_removes_earlier_writes::check(world);
+    replicas_converge_after_healing::check(world);
+    linearizable_keys_have_linearizable_histories::check(world);
+    increments_add_up::check(world);
+    backups_contain_acknowledged_writes::check(world);
+    scans_return_every_stable_key::check(world);
+    memory_stays_bounded::check(world);
 }
 
 /// Returns the version of the last flush. All older data has been removed.
@@ -117,7 +113,7 @@ fn must_survive(world: &World, operation: &Operation, needed: usize) -> bool {
     let is_replica = |own| placements.values().any(|it| it.replicas(token).contains(&own));
     let lost = world.loss_tracker.max_simultaneous(operation.invoked, is_replica);
     let is_guaranteed = world.options.is_within_tolerance && needed > world.tolerated_losses();
-    assert!(lost < needed || !is_guaranteed, "more went wrong than was to: {lost}");
+    assert!(lost < needed || !is_guaranteed, "{lost} losses exceed the fault tolerance");
     lost < needed
 }
 
@@ -140,6 +136,21 @@ fn reach(world: &World, operation: &Operation) -> usize {
 /// Returns `true` if the quorums of two operations must intersect.
 fn must_intersect(world: &World, one: usize, other: usize) -> bool {
     one + other > 2 * usize::from(world.options.replica_count)
+}
+
+/// Returns the size of a majority of a key's replicas.
+fn majority(world: &World) -> usize {
+    usize::from(world.options.replica_count) / 2 + 1
+}
+
+fn completed_before(operation: &Operation, time: Instant) -> bool {
+    operation.completed.is_some_and(|at| at < time)
+}
+
+/// Returns `true` if the operation may have deleted the record with this version.
+fn may_delete(operation: &Operation, version: Version) -> bool {
+    operation.kind == Kind::Delete
+        && operation.written().map_or_else(|| operation.is_uncertain(), |it| it >= version)
 }
 
 /// Returns the operations on a key, in invocation order.

@@ -90,9 +90,7 @@ impl Monitor {
         peak.parked = peak.parked.max(usage.parked);
         peak.held_replies = peak.held_replies.max(usage.held_replies);
     }
-}
 
-impl Monitor {
     /// Returns the time at which a node first had this epoch or a later one.
     pub(super) fn installed(&self, node: usize, epoch: u64) -> Option<Instant> {
         self.install(node, epoch).map(|it| it.at)
@@ -112,9 +110,9 @@ impl World {
     }
 
     /// Returns `true` if a key's old value may have survived the flush of `epoch`, which was
-    /// requested at `started_at`. This happens if a majority of the key's replicas were unreachable and
-    /// served a linearizable operation on it after clocks may have passed the cut. It is the only
-    /// exception that `consistency.md` allows.
+    /// requested at `started_at`. This happens if a majority of the key's replicas were unreachable
+    /// and served a linearizable operation on it after clocks may have passed the cutoff. It is the
+    /// only exception that `consistency.md` allows.
     pub(super) fn may_outlive_flush(&self, key: usize, epoch: u64, started_at: Instant) -> bool {
         // If members are unreachable, the cut is set ahead by the maximum drift. Two clocks differ
         // by up to two thirds of that drift.
@@ -124,10 +122,10 @@ impl World {
             let node = node_of(self.monitor.topologies[&epoch].by_node(*replica)?.id());
             Some(self.monitor.install(node, epoch)?.served_at + self.options.mail.delay_max)
         };
-        let is_served = |it: &Operation| {
+        let is_served = |op: &Operation| {
             let uninformed = replicas.iter().filter_map(served_until);
-            let uninformed = uninformed.filter(|until| *until >= cut_passed_at.max(it.invoked));
-            it.completed.is_none_or(|at| at >= cut_passed_at)
+            let uninformed = uninformed.filter(|until| *until >= cut_passed_at.max(op.invoked));
+            op.completed.is_none_or(|at| at >= cut_passed_at)
                 && uninformed.count() * 2 > replicas.len()
         };
         let operations = self.history.operations.iter();
@@ -171,28 +169,16 @@ impl World {
         self.trace.record(self.now, [13, node as u64, topology.epoch]);
         self.trace.log(self.now, || format!("n{node} installs {topology:?}"));
         self.report.count("topologies installed");
-        super::rejected_flush_has_no_effect::rejected_flush_has_no_effect(&self.monitor, topology);
+        super::rejected_flush_has_no_effect::check(&self.monitor, topology);
         if !self.monitor.topologies.contains_key(&topology.epoch) {
-            super::tombstones_outlast_late_writes::tombstones_outlast_late_writes(
-                &self.monitor,
-                topology,
-            );
+            super::tombstones_outlast_late_writes::check(&self.monitor, topology);
             if self.options.is_within_tolerance {
-                super::removals_preserve_a_majority::removals_preserve_a_majority(
-                    &self.monitor,
-                    topology,
-                );
+                super::removals_preserve_a_majority::check(&self.monitor, topology);
             }
-            super::migrations_keep_zones_distinct::migrations_keep_zones_distinct(
-                &self.monitor,
-                topology,
-            );
-            super::new_voters_are_consulted::new_voters_are_consulted(&self.monitor, topology);
+            super::migrations_keep_zones_distinct::check(&self.monitor, topology);
+            super::new_voters_are_consulted::check(&self.monitor, topology);
         }
-        super::each_epoch_has_one_topology::each_epoch_has_one_topology(
-            &mut self.monitor,
-            topology,
-        );
+        super::each_epoch_has_one_topology::check(&mut self.monitor, topology);
         let installs = self.monitor.installs.entry(node).or_default();
         if installs.last().is_none_or(|last| last.epoch < topology.epoch) {
             let served_at = self.nodes[node].served_at;

@@ -5,7 +5,7 @@ use gridkv_cluster::topology::Topology;
 use super::monitor::Monitor;
 use crate::world::node_of;
 
-pub(super) fn new_voters_are_consulted(monitor: &Monitor, topology: &Topology) {
+pub(super) fn check(monitor: &Monitor, topology: &Topology) {
     let voters = || topology.voters().filter_map(|node| topology.by_node(node));
     let consulted =
         voters().filter(|it| monitor.voted.contains(&(topology.epoch, node_of(it.id()))));

@@ -3,7 +3,7 @@
 
 use crate::world::World;
 
-pub(super) fn nodes_agree_on_the_ring_after_healing(world: &World) -> Result<(), String> {
+pub(super) fn check(world: &World) -> Result<(), String> {
     if world.running().count() < world.options.node_count {
         return Err("not all nodes run".to_owned());
     }

@@ -5,7 +5,7 @@ use gridkv_cluster::quorum::ReplicaState;
 
 use crate::world::World;
 
-pub(super) fn nodes_recover_lost_data(world: &World) -> Result<(), String> {
+pub(super) fn check(world: &World) -> Result<(), String> {
     for (node, process) in world.running() {
         if process.own().is_some() && process.replica_state() != ReplicaState::Serving {
             return Err(format!("n{node} is {:?}", process.replica_state()));

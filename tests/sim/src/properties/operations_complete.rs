@@ -5,7 +5,7 @@ use gridkv_cluster::quorum::ReplicaState;
 
 use crate::world::World;
 
-pub(super) fn operations_complete(world: &World) -> Result<(), String> {
+pub(super) fn check(world: &World) -> Result<(), String> {
     if !world.history.pending.is_empty() {
         return Err(format!("{} operations have not ended", world.history.pending.len()));
     }
@@ -17,10 +17,8 @@ pub(super) fn operations_complete(world: &World) -> Result<(), String> {
     }
     for (node, process) in world.running() {
         if !process.is_settled() {
-            return Err(format!(
-                "a request is pending at n{node}, which holds {:?}",
-                process.current_usage()
-            ));
+            let usage = process.current_usage();
+            return Err(format!("a request is pending at n{node}, which holds {usage:?}"));
         }
         // A node that has lost its store accepts no writes, and no node accepts versions from a
         // clock that was far ahead.

@@ -7,12 +7,12 @@ use super::{cleared, must_intersect, must_survive, newest_collected, operations_
 use crate::history::{OpOutcome, Operation};
 use crate::world::World;
 
-pub(super) fn quorum_reads_see_acknowledged_writes(world: &mut World) {
+pub(super) fn check(world: &mut World) {
     let mut compared = 0;
     for key in 0..world.options.key_count {
         let operations = operations_on(world, key);
         for reach in 1..=2 * usize::from(world.options.replica_count) {
-            compared += check(world, &operations, reach);
+            compared += check_reads(world, &operations, reach);
         }
     }
     world.report.add("checked: reads against writes", compared);
@@ -24,17 +24,18 @@ fn may_have_expired(world: &World, write: &Operation, read: &Operation) -> bool 
     write.may_expire_by(read.completed.unwrap_or(read.invoked) + world.options.drift_max)
 }
 
-/// Checks the reads that have this reach. Returns the number of reads checked.
-fn check(world: &World, operations: &[&Operation], read_reach: usize) -> u64 {
+/// Checks the reads that have this quorum weight. Returns the number of reads checked.
+fn check_reads(world: &World, operations: &[&Operation], read_reach: usize) -> u64 {
     let newest_collected = newest_collected(world, operations);
     let mut writes: Vec<(&Operation, Version)> = operations
         .iter()
         .filter(|it| must_intersect(world, reach(world, it), read_reach))
         .filter_map(|it| Some((*it, it.written()?)))
-        .filter(|(it, version)| *version > cleared(world) && must_survive(world, it, it.needed))
+        .filter(|(op, version)| *version > cleared(world) && must_survive(world, op, op.needed))
         .collect();
-    writes.sort_by_key(|(it, _)| it.completed);
-    let (mut next, mut newest, mut compared) = (0, None::<(&Operation, Version)>, 0);
+    writes.sort_by_key(|(write, _)| write.completed);
+    let mut newest: Option<(&Operation, Version)> = None;
+    let (mut next, mut compared) = (0, 0);
     for read in operations {
         let OpOutcome::Found(found) = &read.outcome else { continue };
         while let Some((write, version)) = writes.get(next)

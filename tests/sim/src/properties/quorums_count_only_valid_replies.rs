@@ -29,11 +29,11 @@ pub(crate) fn quorums_count_only_valid_replies(world: &mut World, index: usize, 
     }
     let set = monitor.placements[&epoch].set(token_of_key(operation.key));
     let member = |node: usize| monitor.topologies[&epoch].member(world.nodes[node].id(node));
-    let is_valid = |it: &&TappedRequest| {
-        let is_lost = it.run < world.nodes[it.replica].run
-            && member(it.replica).is_some_and(|member| member.store > it.store);
-        let is_current = kind == PeerRequestKind::Write || it.request.epoch >= set.since();
-        it.request.kind == kind && it.at >= operation.invoked && is_current && !is_lost
+    let is_valid = |sent: &&TappedRequest| {
+        let is_lost = sent.run < world.nodes[sent.replica].run
+            && member(sent.replica).is_some_and(|member| member.store > sent.store);
+        let is_current = kind == PeerRequestKind::Write || sent.request.epoch >= set.since();
+        sent.request.kind == kind && sent.at >= operation.invoked && is_current && !is_lost
     };
     let replies = monitor.tap.replied.get(&(operation.node, operation.key)).into_iter().flatten();
     let mut replicas: BTreeSet<usize> = replies.filter(is_valid).map(|it| it.replica).collect();

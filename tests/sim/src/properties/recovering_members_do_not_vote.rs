@@ -7,7 +7,7 @@ use super::tap::TappedRequest;
 use crate::clients::token_of_key;
 use crate::world::World;
 
-pub(super) fn recovering_members_do_not_vote(world: &mut World, vote: &TappedRequest) {
+pub(super) fn check(world: &mut World, vote: &TappedRequest) {
     let (monitor, node) = (&world.monitor, vote.replica);
     let Some(topology) = monitor.topologies.get(&vote.installed) else { return };
     let member = topology.member(world.nodes[node].id(node));
@@ -21,9 +21,6 @@ pub(super) fn recovering_members_do_not_vote(world: &mut World, vote: &TappedReq
         set.present().iter().filter(|it| it.0 != member.node && !topology.gone.contains(&it.0));
     let needed = peers.count().min(set.present().len().div_ceil(2));
     let synced_count = monitor.tap.compared.get(&(node, vote.store)).map_or(0, BTreeSet::len);
-    assert!(
-        synced_count >= needed,
-        "a member votes that is behind: it has heard {synced_count} peers: {vote:?}"
-    );
+    assert!(synced_count >= needed, "voted after syncing with {synced_count} peers: {vote:?}");
     world.report.count("checked: votes of members that heal");
 }

@@ -5,7 +5,7 @@ use gridkv_cluster::topology::Topology;
 
 use super::monitor::Monitor;
 
-pub(super) fn rejected_flush_has_no_effect(monitor: &Monitor, topology: &Topology) {
+pub(super) fn check(monitor: &Monitor, topology: &Topology) {
     let previous = monitor.topologies.range(..topology.epoch).next_back();
     let cleared = topology.cleared();
     let is_known = monitor.topologies.contains_key(&topology.epoch);

@@ -4,11 +4,7 @@ use super::tap::TappedRequest;
 use crate::clients::token_of_key;
 use crate::world::{World, node_of};
 
-pub(super) fn rejected_repairs_are_retried(
-    world: &mut World,
-    coordinator: usize,
-    repair: &TappedRequest,
-) {
+pub(super) fn check(world: &mut World, coordinator: usize, repair: &TappedRequest) {
     let Some(process) = &world.nodes[coordinator].process else { return };
     let Some((topology, placement)) = process.topology().zip(process.placement()) else { return };
     let Some(peer) = topology.member(world.nodes[repair.replica].id(repair.replica)) else {
@@ -21,7 +17,7 @@ pub(super) fn rejected_repairs_are_retried(
         // earlier (seed 0x18e30).
         let mut lagging = process.lags().filter_map(|(node, _)| topology.by_node(node));
         let lags = lagging.any(|member| node_of(member.id()) == repair.replica);
-        assert!(lags, "a refused copy counts as delivered: {repair:?}");
+        assert!(lags, "a rejected repair counts as delivered: {repair:?}");
         world.report.count("checked: rejected repairs");
     }
 }

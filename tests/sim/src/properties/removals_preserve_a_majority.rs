@@ -5,7 +5,7 @@ use gridkv_cluster::topology::Topology;
 
 use super::monitor::Monitor;
 
-pub(super) fn removals_preserve_a_majority(monitor: &Monitor, topology: &Topology) {
+pub(super) fn check(monitor: &Monitor, topology: &Topology) {
     let Some(previous) = monitor.topologies.get(&(topology.epoch - 1)) else { return };
     let Some(removed) = topology.gone.iter().find(|node| !previous.gone.contains(node)) else {
         return;

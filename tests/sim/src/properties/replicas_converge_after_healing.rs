@@ -1,7 +1,6 @@
 //! After the last fault, all replicas of a key have the same version and value, even if no client
 //! has read the key.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use gridkv_cluster::Version;
@@ -14,7 +13,7 @@ use crate::history::{Value, text};
 use crate::world::World;
 
 /// Checks the replicas after each key has been read from all of them.
-pub(super) fn replicas_converge_after_healing(world: &mut World) {
+pub(super) fn check(world: &mut World) {
     let checked = (0..world.options.key_count).filter(|key| compare(world, *key)).count();
     world.report.add("checked: keys that converge", checked as u64);
 }
@@ -35,38 +34,32 @@ fn compare(world: &mut World, key: usize) -> bool {
     if world.is_only_replica_damaged() {
         return false;
     }
-    let mut replica_records = replica_records(world, &placement, key);
+    let mut records = replica_records(world, &placement, key);
     let collected = super::collected(world);
     // One replica may have collected a tombstone that another still has.
-    let tombstones = replica_records
-        .iter_mut()
-        .filter(|(_, version, value)| value.is_none() && *version <= collected);
-    tombstones.for_each(|(_, version, _)| *version = Version::ZERO);
+    for (_, version, value) in &mut records {
+        if value.is_none() && *version <= collected {
+            *version = Version::ZERO;
+        }
+    }
     // Other replicas reject a version from a clock that was far ahead until their own clocks reach
     // it.
     let bound = world.node_now(0).wall + world.options.drift_max;
-    if replica_records.iter().any(|(_, version, _)| version.timestamp.wall() > bound) {
+    if records.iter().any(|(_, version, _)| version.timestamp.wall() > bound) {
         return false;
     }
-    let (_, version, value) = replica_records.first().expect("it has replicas");
-    let is_same = replica_records
-        .iter()
-        .all(|(_, other_version, other_value)| other_version == version && other_value == value);
-    assert!(
-        is_same,
-        "the replicas of key-{key} differ: {:?}",
-        replica_records
-            .iter()
-            .map(|(node, version, value)| (node, version, value.as_deref().map(text)))
-            .collect::<Vec<_>>()
-    );
+    let (_, version, value) = records.first().expect("a key has a replica");
+    if records.iter().any(|other| (&other.1, &other.2) != (version, value)) {
+        let shown = records.iter().map(|(node, at, value)| (node, at, value.as_deref().map(text)));
+        panic!("the replicas of key-{key} differ: {:?}", shown.collect::<Vec<_>>());
+    }
     true
 }
 
-/// Returns the record on each of a key's serving replicas.
+/// Returns the node index, version and value of each serving replica of a key.
 fn replica_records(
     world: &mut World,
-    placement: &Arc<Placement>,
+    placement: &Placement,
     key: usize,
 ) -> Vec<(usize, Version, Value)> {
     // A time by which every expiry has passed on all nodes.
@@ -93,8 +86,8 @@ fn replica_records(
             }
             Accepted::Value(record) => (record.version, Some(record.value.to_vec())),
             Accepted::Deleted(version) | Accepted::Ended(version, _) => (version, None),
-            it @ (Accepted::OnDisk(_) | Accepted::Unknown) => {
-                panic!("key-{key}: {it:?} cannot be read")
+            state @ (Accepted::OnDisk(_) | Accepted::Unknown) => {
+                panic!("key-{key}: {state:?} cannot be read")
             }
         };
         ticket.into_iter().for_each(|ticket| storage.release(ticket));

@@ -14,7 +14,7 @@ use gridkv_cluster::{Instant, Mutation, Version};
 
 use super::{recovering_members_do_not_vote, rejected_repairs_are_retried};
 use crate::clients::number_of;
-use crate::process::Port;
+use crate::network::ConnectionId;
 use crate::world::World;
 
 /// A request for a key, and the state of the replica when the request arrived.
@@ -25,6 +25,7 @@ pub(super) struct TappedRequest {
     pub(super) version: Version,
     pub(super) at: Instant,
     pub(super) replica: usize,
+    /// Identifies the replica's process. It increases with each restart.
     pub(super) run: u64,
     pub(super) store: u64,
     /// The replica's topology epoch, or 0 if it had no topology.
@@ -34,7 +35,7 @@ pub(super) struct TappedRequest {
 /// The requests and replies observed so far.
 #[derive(Default)]
 pub(crate) struct Tap {
-    tapped: BTreeMap<(Port, Port, RequestId), TappedRequest>,
+    tapped: BTreeMap<(ConnectionId, RequestId), TappedRequest>,
     /// Reads and writes that replicas have replied to, by coordinator and key.
     pub(super) replied: BTreeMap<(usize, usize), Vec<TappedRequest>>,
     /// The newest acknowledged write, by replica and key.
@@ -51,34 +52,30 @@ pub(crate) struct Tap {
 
 impl World {
     /// Records the messages of a frame that is about to be delivered.
-    pub(crate) fn tap(&mut self, ends: (Port, Port), messages: &[u8]) {
+    pub(crate) fn tap(&mut self, conn: ConnectionId, messages: &[u8]) {
         if !self.injector.is_on() {
             return;
         }
         for message in message::read(messages).flatten() {
             match message {
                 Message::PeerRequest(request, mutation) => {
-                    self.tap_request(ends, request, &mutation);
+                    self.tap_request(conn, request, &mutation);
                 }
-                Message::Reply(reply, _) => self.tap_reply(ends, reply),
+                Message::Reply(reply, _) => self.tap_reply(conn, reply),
             }
         }
     }
 
-    fn tap_request(
-        &mut self,
-        (from, to): (Port, Port),
-        request: PeerRequest,
-        mutation: &Mutation<'_>,
-    ) {
+    fn tap_request(&mut self, conn: ConnectionId, request: PeerRequest, mutation: &Mutation<'_>) {
         let Some(key) = number_of(mutation.key) else { return };
         let request = PeerRequest { kind: request.kind.base_kind(), ..request };
-        let (replica, version, node) = (to.0, mutation.version, &self.nodes[to.0]);
+        let (replica, version) = (conn.acceptor.node, mutation.version);
+        let node = &self.nodes[replica];
         let topology = node.process.as_ref().and_then(|process| process.topology());
         let (run, store, installed) = (node.run, node.store, topology.map_or(0, |it| it.epoch));
         let tapped =
             TappedRequest { request, key, version, at: self.now, replica, run, store, installed };
-        self.monitor.tap.tapped.insert((from, to, request.request), tapped);
+        self.monitor.tap.tapped.insert((conn, request.request), tapped);
         if request.kind == PeerRequestKind::Write {
             let newest = self.monitor.tap.newest.entry((replica, key)).or_default();
             *newest = version.max(*newest);
@@ -88,14 +85,15 @@ impl World {
         }
     }
 
-    fn tap_reply(&mut self, (from, to): (Port, Port), reply: Reply) {
+    fn tap_reply(&mut self, conn: ConnectionId, reply: Reply) {
+        let (from, to) = (conn.initiator.node, conn.acceptor.node);
         let tap = &mut self.monitor.tap;
         if matches!(reply.kind, ReplyKind::Compared { .. }) {
-            tap.compared.entry((from.0, self.nodes[from.0].store)).or_default().insert(to.0);
+            tap.compared.entry((from, self.nodes[from].store)).or_default().insert(to);
         }
-        let Some(tapped) = tap.tapped.get(&(from, to, reply.request)).copied() else { return };
+        let Some(tapped) = tap.tapped.get(&(conn, reply.request)).copied() else { return };
         if matches!(reply.kind, ReplyKind::Written { .. } | ReplyKind::Found { .. }) {
-            tap.replied.entry((from.0, tapped.key)).or_default().push(tapped);
+            tap.replied.entry((from, tapped.key)).or_default().push(tapped);
         }
         if matches!(reply.kind, ReplyKind::Written { .. } | ReplyKind::Accepted) {
             let latest = tap.confirmed.entry((tapped.replica, tapped.key)).or_insert(tapped);
@@ -111,7 +109,7 @@ impl World {
             | ReplyKind::Promised { .. }
             | ReplyKind::PromisedBrief { .. }
             | ReplyKind::Accepted => {
-                recovering_members_do_not_vote(self, &tapped);
+                recovering_members_do_not_vote::check(self, &tapped);
             }
             // Exclude the repair of a lease holder. It has a different attempt number and is sent
             // only once.
@@ -129,7 +127,7 @@ impl World {
     /// Checks the coordinator's state after it has processed the last tapped frame.
     pub(crate) fn end_tap(&mut self, coordinator: usize) {
         for tapped in std::mem::take(&mut self.monitor.tap.refused) {
-            rejected_repairs_are_retried(self, coordinator, &tapped);
+            rejected_repairs_are_retried::check(self, coordinator, &tapped);
         }
     }
 }

@@ -17,7 +17,7 @@ pub(crate) fn tombstones_are_collected(world: &mut World) {
     if !is_done {
         let topologies = world.running().filter_map(|(_, process)| process.topology());
         let collection = topologies.map(|it| &it.collection).max_by_key(|it| it.round);
-        panic!("{} deletions are kept: {collection:?}", tombstone_count(world));
+        panic!("{} tombstones remain: {collection:?}", tombstone_count(world));
     }
     world.report.add("checked: deletions that are forgotten", initial_count);
 }

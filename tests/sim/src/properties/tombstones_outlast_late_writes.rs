@@ -7,7 +7,7 @@ use gridkv_cluster::topology::Topology;
 use super::monitor::Monitor;
 use crate::world::node_of;
 
-pub(super) fn tombstones_outlast_late_writes(monitor: &Monitor, topology: &Topology) {
+pub(super) fn check(monitor: &Monitor, topology: &Topology) {
     let collected = topology.collection.collected();
     let previous = monitor.topologies.get(&(topology.epoch - 1));
     let Some(previous) = previous.filter(|it| it.collection.collected() < collected) else {
@@ -23,9 +23,6 @@ pub(super) fn tombstones_outlast_late_writes(monitor: &Monitor, topology: &Topol
     for node in nodes().filter(|id| fenced.member(*id).is_some()).map(node_of) {
         let is_in_time =
             monitor.installed(node, fenced.epoch).is_some_and(|at| Some(at) <= started_at);
-        assert!(
-            is_in_time,
-            "deletions are forgotten too early: n{node} took older writes in the last round"
-        );
+        assert!(is_in_time, "tombstones were collected before n{node} enforced the fence");
     }
 }

@@ -7,7 +7,7 @@ use super::operations_on;
 use crate::history::{OpOutcome, Operation};
 use crate::world::World;
 
-pub(super) fn unapplied_writes_are_never_visible(world: &mut World) {
+pub(super) fn check(world: &mut World) {
     let mut checked = 0;
     for key in 0..world.options.key_count {
         let operations = operations_on(world, key);
@@ -20,7 +20,7 @@ pub(super) fn unapplied_writes_are_never_visible(world: &mut World) {
         for operation in &operations {
             let mut parts = observed_value(operation).split(|byte| *byte == b',');
             let found = parts.find(|part| refused.contains(part)).map(String::from_utf8_lossy);
-            assert_eq!(found, None, "it was not applied, and was seen: {operation:?}");
+            assert_eq!(found, None, "an unapplied write is visible: {operation:?}");
         }
     }
     world.report.add("checked: values that were not applied", checked);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use crate::history::{Kind, OpOutcome};
 use crate::world::World;
 
-pub(super) fn version_identifies_one_value(world: &mut World) {
+pub(super) fn check(world: &mut World) {
     let mut first_seen = BTreeMap::new();
     for operation in &world.history.operations {
         let (version, value) = match (operation.kind, &operation.outcome) {

@@ -148,7 +148,7 @@ impl Connection {
             listing.on_step(self.call(core, job, job_result).await?, budget).expect(line);
         }
         let reply = parse_reply(&listing.into_reply().concat()).expect("replies are RESP");
-        Ok(reply.expect("a reply is whole").0)
+        Ok(reply.expect("the reply is complete").0)
     }
 
     /// Runs `FLUSHALL`.
@@ -195,11 +195,10 @@ impl Connection {
         let mut bytes = Vec::new();
         let read = |node: &mut Node| {
             let core = node.cores[self.core].as_mut()?;
-            let Socket { replies, is_held: is_held @ false, .. } =
-                &mut node.sockets[self.id as usize]
-            else {
+            let Socket { replies, is_held, .. } = &mut node.sockets[self.id as usize];
+            if *is_held {
                 return None;
-            };
+            }
             bytes.extend(replies.take_output(|hold| core.shards.hold_state(hold), |(), _| {}));
             *is_held =
                 replies.first_hold().inspect(|hold| core.hold_connection(*hold, self.id)).is_some();

@@ -6,7 +6,7 @@
 //! whose subscribers read quickly, slowly or not at all. *Bystanders* publish and read small
 //! amounts on their own channels.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -44,7 +44,6 @@ pub(super) struct Subscriber {
     /// Channels come first, then the patterns in sorted order. Each pattern is a prefix followed by
     /// `*`.
     topics: Vec<(TopicKind, &'static str)>,
-    /// Bytes read per round.
     speed: usize,
     replies: Replies<(), ()>,
     pub(super) is_bystander: bool,
@@ -56,10 +55,10 @@ pub(super) struct Subscriber {
     pub(super) disconnect: Option<Disconnect>,
 }
 
-struct Subscribers(Vec<Subscriber>);
-
-/// The connections of one core.
-struct Queues<'a>(usize, &'a mut Subscribers);
+struct Queues<'a> {
+    core: usize,
+    subscribers: &'a mut [Subscriber],
+}
 
 struct Core {
     effort: WorkBudget,
@@ -74,14 +73,14 @@ struct World {
     rng: Rng,
     limits: fanout::Limits,
     cores: Vec<Core>,
-    subscribers: Subscribers,
+    subscribers: Vec<Subscriber>,
     round: usize,
     message_count: u64,
 }
 
 impl Connections<usize> for Queues<'_> {
     fn outlet(&mut self, id: usize) -> Option<Outlet> {
-        let Subscriber { protocol, replies, disconnect, .. } = &self.1.0[id];
+        let Subscriber { protocol, replies, disconnect, .. } = &self.subscribers[id];
         disconnect.is_none().then(|| Outlet { protocol: *protocol, backlog_bytes: replies.len() })
     }
 
@@ -90,17 +89,17 @@ impl Connections<usize> for Queues<'_> {
     }
 
     fn write(&mut self, id: usize, bytes: &[u8]) {
-        let replies = &mut self.1.0[id].replies;
+        let replies = &mut self.subscribers[id].replies;
         replies.begin();
         replies.buffer().extend_from_slice(bytes);
     }
 
     fn share(&mut self, id: usize, frame: &SharedFrame) {
-        self.1.0[id].replies.share(frame);
+        self.subscribers[id].replies.share(frame);
     }
 
     fn disconnect(&mut self, id: usize, reason: Disconnect) {
-        let subscriber = &mut self.1.0[id];
+        let subscriber = &mut self.subscribers[id];
         subscriber.disconnect = Some(reason);
         if reason == Disconnect::Backlog {
             subscriber.replies.discard_shared();
@@ -108,7 +107,7 @@ impl Connections<usize> for Queues<'_> {
     }
 
     fn shared_backlogs(&mut self) -> Vec<(usize, SharedBacklog)> {
-        let on_core = self.1.0.iter().enumerate().filter(|(_, it)| it.core == self.0);
+        let on_core = self.subscribers.iter().enumerate().filter(|(_, it)| it.core == self.core);
         on_core.filter_map(|(id, it)| Some((id, it.replies.shared_backlog()?))).collect()
     }
 }
@@ -185,14 +184,14 @@ impl World {
         let cores = (0..core_count).map(core).collect();
         let subscribers =
             (0..rng.usize(4..12)).map(|id| Subscriber::new(&mut rng, core_count, id < 3));
-        let subscribers = Subscribers(subscribers.collect());
+        let subscribers = subscribers.collect();
         let limits = fanout::Limits {
             backlog_bytes: rng.usize(200_000..2_000_000),
             shared_bytes: rng.usize(200_000..1_000_000),
         };
         let mut world = Self { rng, limits, cores, subscribers, round: 0, message_count: 0 };
-        for id in 0..world.subscribers.0.len() {
-            for (kind, name) in world.subscribers.0[id].topics.clone() {
+        for id in 0..world.subscribers.len() {
+            for (kind, name) in world.subscribers[id].topics.clone() {
                 world.subscribe(id, kind, name);
             }
         }
@@ -203,7 +202,7 @@ impl World {
         let owner = ClientMemory::default().owner(None, usize::MAX);
         let subscriber_client =
             SubscribingClient { client: id as u64, connection: id, user: None, owner };
-        let subscriptions = &mut self.cores[self.subscribers.0[id].core].fanout.subscriptions;
+        let subscriptions = &mut self.cores[self.subscribers[id].core].fanout.subscriptions;
         subscriptions
             .subscribe(Instant::ZERO, &subscriber_client, kind, name.as_bytes())
             .expect("it is within the limits");
@@ -220,7 +219,7 @@ impl World {
         self.message_count += 1;
         let mut payload = self.message_count.to_le_bytes().to_vec();
         payload.resize(8 + len, b'm');
-        for subscriber in self.subscribers.0.iter_mut().filter(|it| it.disconnect.is_none()) {
+        for subscriber in self.subscribers.iter_mut().filter(|it| it.disconnect.is_none()) {
             let frames = subscriber.frames(topic, &payload);
             if !frames.is_empty() {
                 subscriber.expected[core].push_back((self.round, frames));
@@ -232,11 +231,12 @@ impl World {
 
     fn publish(&mut self, number: usize, report: &mut Report) {
         let Core { router, flooder, bystander, .. } = &self.cores[number];
-        let waits = [(*flooder, Intent::MayPublish), (*bystander, Intent::Publishes)]
-            .map(|(publisher, intent)| router.must_wait(publisher, intent));
-        let (mut flood, mut quiet, is_from_peer) = (Vec::new(), Vec::new(), self.rng.u8(..4) == 0);
-        report.add("pub/sub: throttled publishers", waits[0].into());
-        if is_from_peer || !waits[0] {
+        let is_flooder_throttled = router.must_wait(*flooder, Intent::MayPublish);
+        let is_bystander_throttled = router.must_wait(*bystander, Intent::Publishes);
+        let is_from_peer = self.rng.u8(..4) == 0;
+        let (mut flood, mut quiet) = (Vec::new(), Vec::new());
+        report.add("pub/sub: throttled publishers", is_flooder_throttled.into());
+        if is_from_peer || !is_flooder_throttled {
             let len_max = [20, 2_000, PAYLOAD_BYTES_MAX][self.rng.usize(..3)];
             let (mut topic, count) = (BUSY[0], self.rng.usize(..20));
             for _ in 0..count {
@@ -246,7 +246,7 @@ impl World {
                 self.message(number, topic, len, &mut flood);
             }
         }
-        if !waits[1] {
+        if !is_bystander_throttled {
             let (topic, len) = (QUIET[self.rng.usize(..QUIET.len())], self.rng.usize(..700));
             self.message(number, topic, len, &mut quiet);
         }
@@ -263,11 +263,11 @@ impl World {
     fn tick(&mut self, number: usize) {
         // Randomly subscribe to and unsubscribe from a pattern that matches nothing, including in
         // the middle of a delivery.
-        let id = self.rng.usize(..self.subscribers.0.len());
+        let id = self.rng.usize(..self.subscribers.len());
         if self.rng.bool() {
             self.subscribe(id, TopicKind::Pattern, "z*");
         } else {
-            let subscriptions = &mut self.cores[self.subscribers.0[id].core].fanout.subscriptions;
+            let subscriptions = &mut self.cores[self.subscribers[id].core].fanout.subscriptions;
             subscriptions.unsubscribe(id as u64, TopicKind::Pattern, b"z*");
         }
         let mut posted = Vec::new();
@@ -283,22 +283,19 @@ impl World {
         mailbox.drain(..).for_each(|delivery| fanout.on_delivery(delivery));
         effort.renew();
         effort.add(WorkBudget::PER_TICK - [1, 20_000, 1_000_000][self.rng.usize(..3)]);
-        fanout.deliver(Instant::ZERO, self.limits, &mut Queues(number, &mut self.subscribers));
+        let mut connections = Queues { core: number, subscribers: &mut self.subscribers };
+        fanout.deliver(Instant::ZERO, self.limits, &mut connections);
         router.poll_decongested();
         let bytes_max = self.limits.shared_bytes;
         assert!(fanout.shared_bytes() <= bytes_max, "shared frames exceed their limit");
-        for subscriber in self.subscribers.0.iter_mut().filter(|it| it.core == number) {
+        for subscriber in self.subscribers.iter_mut().filter(|it| it.core == number) {
             subscriber.read(self.rng.usize(1_000..50_000));
             properties::subscribers_are_isolated(subscriber, self.round);
         }
     }
 }
 
-/// Runs the pub/sub scenario for a seed.
-///
-/// # Panics
-///
-/// Panics if a property is violated.
+/// Runs the pub/sub scenario for a seed. Panics if a property is violated.
 pub(super) fn run(seed: u64, report: &mut Report) {
     let mut world = World::new(seed);
     let mut order: Vec<usize> = (0..world.cores.len()).collect();
@@ -313,24 +310,16 @@ pub(super) fn run(seed: u64, report: &mut Report) {
             world.tick(number);
         }
     }
-    let mut outcomes = BTreeMap::<String, u64>::new();
-    for subscriber in &mut world.subscribers.0 {
+    for subscriber in &mut world.subscribers {
         subscriber.speed = usize::MAX;
         subscriber.read(PAYLOAD_BYTES_MAX);
         properties::subscribers_are_isolated(subscriber, last_round);
         let is_complete = subscriber.expected.iter().all(VecDeque::is_empty);
-        assert!(
-            is_complete || subscriber.disconnect.is_some(),
-            "a subscriber silently misses messages"
-        );
-        *outcomes
-            .entry(
-                subscriber.disconnect.map_or_else(|| "complete".to_owned(), |it| format!("{it:?}")),
-            )
-            .or_default() += 1;
+        assert!(is_complete || subscriber.disconnect.is_some(), "messages were silently dropped");
+        match subscriber.disconnect {
+            Some(reason) => report.count(&format!("pub/sub: subscribers {reason:?}")),
+            None => report.count("pub/sub: subscribers complete"),
+        }
     }
-    outcomes
-        .iter()
-        .for_each(|(end, count)| report.add(&format!("pub/sub: subscribers {end}"), *count));
     assert!(world.cores.iter().all(|core| core.fanout.shared_bytes() == 0), "shared frames leak");
 }

@@ -85,13 +85,13 @@ impl History {
     /// Records the start of an operation and returns its number.
     pub(super) fn begin(&mut self, client: u64, keys: &[String], action: Action) -> usize {
         self.now += 1;
-        let (number, keys, verdict) = (self.entries.len(), keys.to_vec(), Verdict::Unknown);
+        let number = self.entries.len();
         self.entries.push(Entry {
             number,
             client,
-            keys,
+            keys: keys.to_vec(),
             action,
-            verdict,
+            verdict: Verdict::Unknown,
             started_at: self.now,
             completed_at: NEVER,
         });
@@ -101,11 +101,10 @@ impl History {
     pub(super) fn end(&mut self, number: usize, verdict: Verdict) {
         self.now += 1;
         let entry = &mut self.entries[number];
-        (entry.verdict, entry.completed_at) =
-            (verdict, if verdict == Verdict::Unknown { NEVER } else { self.now });
+        entry.verdict = verdict;
+        entry.completed_at = if verdict == Verdict::Unknown { NEVER } else { self.now };
     }
 
-    /// Completes a read with its result.
     pub(super) fn found(&mut self, number: usize, action: Action) {
         self.entries[number].action = action;
         self.end(number, Verdict::Acknowledged);

@@ -32,11 +32,7 @@ use crate::{Failure, RunSummary, eprint_line, panic_message};
 
 type SharedNode = Rc<RefCell<Node>>;
 
-/// Runs one seed.
-///
-/// # Errors
-///
-/// Returns a [`Failure`] if a property is violated.
+/// Runs one seed. On failure, prints the command that reproduces it.
 pub fn run(seed: u64) -> Result<RunSummary, Failure> {
     let options = NodeOptions::of(seed);
     catch_unwind(AssertUnwindSafe(|| simulate(seed, options))).map_err(|panic| {
@@ -82,12 +78,7 @@ fn serve(node: &SharedNode, client_count: usize, client: impl AsyncFn(Connection
     properties::lock_without_holder_is_free(&mut node.borrow_mut());
 }
 
-/// Checks that a batch of `seed_count` seeds covered the events that the simulation is meant to
-/// exercise.
-///
-/// # Panics
-///
-/// Panics if any event occurred too rarely.
+/// Panics if a batch of `seed_count` seeds exercised any kind of event too rarely.
 pub fn assert_coverage(report: &Report, seed_count: u64) {
     let events = [
         "crashes",

@@ -152,13 +152,12 @@ impl Node {
             let stores = layout.shards_of(id).map(|index| self.open(index)).collect();
             let clock =
                 Rc::new(ManualClock { step: self.options.clock_step, ..ManualClock::default() });
-            let (shards, waiting_bytes_max) = (shards.clone(), usize::MAX);
             Some(Core::new(Setup {
                 id,
                 layout,
                 stores,
-                shards,
-                waiting_bytes_max,
+                shards: shards.clone(),
+                waiting_bytes_max: usize::MAX,
                 clock,
                 replication: None,
             }))
@@ -180,11 +179,8 @@ impl Node {
             return Box::new(MemoryStorage::new(&options));
         };
         let setup = store::setup(self.options.cache_bytes_max, Durability::Commit);
-        Box::new(
-            FileStorage::open(disk.clone(), setup, &options, self.now.wall)
-                .expect("a store opens after a crash")
-                .0,
-        )
+        let opened = FileStorage::open(disk.clone(), setup, &options, self.now.wall);
+        Box::new(opened.expect("a store opens after a crash").0)
     }
 
     /// Stops injecting faults, then crashes and restarts the machine. An in-memory node is not
@@ -214,7 +210,7 @@ impl Node {
     }
 
     pub(super) fn core(&mut self, id: usize) -> &mut Core {
-        self.cores[id].as_mut().expect("the core of a client runs")
+        self.cores[id].as_mut().expect("the core is running")
     }
 
     pub(super) fn any_core(&mut self) -> usize {
@@ -278,8 +274,7 @@ impl Node {
         if self.options.has_expiry && self.rng.u8(..16) == 0 {
             self.core(id).collect_expired(now, 16);
         }
-        self.shared_reads[id]
-            .step(self.cores[id].as_mut().expect("the core is not running an iteration"));
+        self.shared_reads[id].step(self.cores[id].as_mut().expect("the core is running"));
         self.core(id).run_iteration(now);
         while let Some(output) = self.core(id).poll_output() {
             match output {
@@ -294,10 +289,10 @@ impl Node {
                     self.socket(slot.connection).replies.deliver_pieces(slot.sequence, Vec::new());
                 }
                 CoreOutput::Decided(connection) => self.socket(connection).is_held = false,
-                CoreOutput::Cluster(_) => unreachable!("the node is in no cluster"),
+                CoreOutput::Cluster(_) => unreachable!("the node is standalone"),
             }
         }
-        self.cores[id].as_mut().expect("the core is not running an iteration").post(|to, mail| {
+        self.cores[id].as_mut().expect("the core is running").post(|to, mail| {
             if self.mailboxes[to][id].len() >= self.options.mail_count_max {
                 return Some(mail);
             }
@@ -305,10 +300,8 @@ impl Node {
             self.mailboxes[to][id].push_back(Envelope::Mail(mail));
             None
         });
-        for (_, inbox) in
-            self.cores.iter().zip(&mut self.mailboxes).filter(|(core, _)| core.is_none())
-        {
-            inbox.iter_mut().for_each(VecDeque::clear);
+        for stopped in (0..self.cores.len()).filter(|id| self.cores[*id].is_none()) {
+            self.mailboxes[stopped].iter_mut().for_each(VecDeque::clear);
         }
     }
 

@@ -54,7 +54,7 @@ fn list_of(value: &[u8]) -> List {
 }
 
 fn bytes_in(reply: &Value) -> Vec<u8> {
-    let Value::Bulk(bytes) = reply else { panic!("{reply:?} is no string") };
+    let Value::Bulk(bytes) = reply else { panic!("expected a bulk string: {reply:?}") };
     bytes.clone()
 }
 
@@ -67,7 +67,7 @@ fn lists_in(reply: &Value) -> Option<Vec<List>> {
             Some(values.iter().map(lists_in).collect::<Option<Vec<_>>>()?.concat())
         }
         Value::Error(_) => None,
-        other => panic!("a read has the reply of another request: {other:?}"),
+        other => panic!("unexpected reply to a read: {other:?}"),
     }
 }
 
@@ -108,10 +108,8 @@ pub(super) async fn client(client: Connection) {
             }
             71..73 => {
                 let number = client.begin(keys, Action::Remove);
-                client.end(
-                    number,
-                    &client.exec(&[format!("DEL {}", keys.join(" "))], Vec::new()).await,
-                );
+                let line = format!("DEL {}", keys.join(" "));
+                client.end(number, &client.exec(&[line], Vec::new()).await);
             }
             73..80 if options.has_expiry => client.append_expiring(keys).await,
             // Puts pressure on caches, logs and memory.
@@ -140,17 +138,12 @@ impl Connection {
     fn end(&self, number: usize, reply: &Value) {
         let (verdict, event) = match reply {
             Value::Error(text) => {
-                let is_torn = text.starts_with(
-                    b"UNKNOWN the operation was only partially applied: out of memory",
-                );
-                assert!(!is_torn, "a full store has taken a part of a transaction");
-                let code = String::from_utf8_lossy(
-                    text.split(|it| *it == b' ').next().unwrap_or_default(),
-                );
-                (
-                    if code == "UNKNOWN" { Verdict::Unknown } else { Verdict::Refused },
-                    format!("errors: {code}"),
-                )
+                let text = String::from_utf8_lossy(text);
+                let torn = "UNKNOWN the operation was only partially applied: out of memory";
+                assert!(!text.starts_with(torn), "a full store applied part of a transaction");
+                let code = text.split(' ').next().unwrap_or_default();
+                let verdict = if code == "UNKNOWN" { Verdict::Unknown } else { Verdict::Refused };
+                (verdict, format!("errors: {code}"))
             }
             Value::Null => (Verdict::Refused, "aborts by WATCH".to_owned()),
             _ => (Verdict::Acknowledged, "writes".to_owned()),
@@ -159,9 +152,10 @@ impl Connection {
         self.node().history.end(number, verdict);
     }
 
-    fn complete_read(&self, number: usize, reply: &Value) -> Option<Vec<List>> {
-        lists_in(reply)
-            .inspect(|lists| self.node().history.found(number, Action::Read(lists.clone())))
+    fn complete_read(&self, number: usize, reply: &Value) {
+        if let Some(lists) = lists_in(reply) {
+            self.node().history.found(number, Action::Read(lists));
+        }
     }
 
     async fn command(&self, line: String) -> Value {
@@ -172,20 +166,14 @@ impl Connection {
         let number = self.begin(keys, Action::Append);
         let reply = match self.draw(3) {
             0 => {
-                self.command(format!(
-                    "EVAL {APPEND_ALL} {} {} {number},",
-                    keys.len(),
-                    keys.join(" ")
-                ))
-                .await
+                let line = format!("EVAL {APPEND_ALL} {} {} {number},", keys.len(), keys.join(" "));
+                self.command(line).await
             }
             kind => {
                 let mut lines = line_per_key(keys, |key| format!("APPEND {key} {number},"));
                 if kind == 1 {
-                    lines.extend([
-                        format!("RENAME {} spare", keys[0]),
-                        format!("RENAME spare {}", keys[0]),
-                    ]);
+                    lines.push(format!("RENAME {} spare", keys[0]));
+                    lines.push(format!("RENAME spare {}", keys[0]));
                 }
                 self.exec(&lines, Vec::new()).await
             }
@@ -216,11 +204,7 @@ impl Connection {
             return;
         };
         // `WATCH` does not detect a key that is created and then deleted again.
-        if watches
-            .iter()
-            .zip(&lists)
-            .any(|(watch, list)| watch.version.is_none() != list.is_empty())
-        {
+        if !watches.iter().map(|it| it.version.is_none()).eq(lists.iter().map(Vec::is_empty)) {
             return;
         }
         let number = self.begin(keys, Action::Append);
@@ -235,8 +219,8 @@ impl Connection {
     /// advance which keys are used.
     async fn append_in_closure(&self, key: &str) {
         let key = key.to_owned();
-        let (number, token) =
-            (self.begin(std::slice::from_ref(&key), Action::Append), token_of(key.as_bytes()));
+        let number = self.begin(std::slice::from_ref(&key), Action::Append);
+        let token = token_of(key.as_bytes());
         let append =
             move |shard: &mut Shard| shard.append(key.as_bytes(), format!("{number},").as_bytes());
         let work = move |shards: &mut Shards| shards.of(token).transaction(&append);
@@ -247,13 +231,8 @@ impl Connection {
             ReplicationHooks::default(),
         );
         let refusal = |error: Error| Value::Error(Failure::from(error).to_string().into());
-        self.end(
-            number,
-            &self
-                .call(self.core_of(token), job, job_result)
-                .await
-                .map_or_else(refusal, |_| Value::Integer(1)),
-        );
+        let result = self.call(self.core_of(token), job, job_result).await;
+        self.end(number, &result.map_or_else(refusal, |_| Value::Integer(1)));
     }
 
     /// Sends a pipeline of single-key writes and reads.
@@ -274,7 +253,7 @@ impl Connection {
             if is_write {
                 self.end(number, &reply);
             } else {
-                drop(self.complete_read(number, &reply));
+                self.complete_read(number, &reply);
             }
         }
     }
@@ -286,7 +265,9 @@ impl Connection {
             1 => self.atomic(&format!("EVAL_RO {READ_ALL} {} {all}", keys.len()), None).await,
             _ => Some(self.exec(&line_per_key(keys, |key| format!("GET {key}")), Vec::new()).await),
         };
-        reply.and_then(|reply| self.complete_read(number, &reply));
+        if let Some(reply) = reply {
+            self.complete_read(number, &reply);
+        }
     }
 
     /// Reads the published keys through the read index, as a thread outside the cores does.
@@ -298,7 +279,7 @@ impl Connection {
             let core = node.options.layout.core_of(token);
             node.shared_reads[core].watch(token, key.as_bytes());
             let Some(hit) = node.shared_reads[core].find(token, key.as_bytes()) else { continue };
-            assert!(node.cores[core].is_some(), "a thread reads from a core that has stopped");
+            assert!(node.cores[core].is_some(), "shared read from a stopped core");
             // A flush is not atomic with respect to single-key reads.
             if hit.expires_at.is_none_or(|at| at > node.now.wall)
                 && (found.is_empty() || !node.options.has_flushes)
@@ -346,7 +327,7 @@ impl Connection {
     async fn scan_tokens(&self, budget: usize) -> Result<Vec<Vec<u8>>, Error> {
         let keys_in = |reply: &Value| match reply {
             Value::Array(keys) => keys.iter().map(bytes_in).collect::<Vec<_>>(),
-            other => panic!("keys come as an array: {other:?}"),
+            other => panic!("expected an array of keys: {other:?}"),
         };
         let name = match self.draw(4) {
             0 => return Ok(keys_in(&self.list(&format!("KEYS {FILLER}*")).await?)),
@@ -357,7 +338,7 @@ impl Connection {
         loop {
             let reply =
                 self.list(&format!("{name} {cursor} MATCH {FILLER}* COUNT {budget}")).await?;
-            let Value::Array(parts) = reply else { panic!("{name} has an array as its reply") };
+            let Value::Array(parts) = reply else { panic!("expected an array from {name}") };
             cursor = String::from_utf8(bytes_in(&parts[0])).expect("a cursor is text");
             all.extend(keys_in(&parts[1]));
             if cursor == "0" {
@@ -390,13 +371,8 @@ impl Connection {
     }
 
     fn on_all_shards<T>(&self, work: fn(&mut Shard) -> T) -> Vec<T> {
-        self.node()
-            .cores
-            .iter_mut()
-            .flatten()
-            .flat_map(|core| core.shards.iter_mut())
-            .map(work)
-            .collect()
+        let node = &mut *self.node();
+        node.cores.iter_mut().flatten().flat_map(|core| core.shards.iter_mut()).map(work).collect()
     }
 
     /// Takes a snapshot with the same steps as a real node, and restores it.
@@ -430,10 +406,8 @@ impl Connection {
             let files = self.call(core, job, job_result).await.ok()?.files?;
             for (index, names) in layout.shards_of(core).zip(files) {
                 let shard = store::Shard { index, count: layout.shard_count, has_own_key: false };
-                copies.push(store::copy(
-                    shard,
-                    copy_files(&self.node().disks[usize::from(index)], &names),
-                ));
+                let disk = copy_files(&self.node().disks[usize::from(index)], &names);
+                copies.push(store::copy(shard, disk));
             }
         }
         let mut records = BTreeMap::new();
@@ -446,11 +420,7 @@ impl Connection {
                 }
             });
             let restored = restored.expect("a snapshot can be read");
-            assert_eq!(
-                (restored.damaged_count, restored.missing_count),
-                (0, 0),
-                "a snapshot is sound"
-            );
+            assert_eq!((restored.damaged_count, restored.missing_count), (0, 0));
         }
         Some(records)
     }

@@ -6,6 +6,8 @@ use gridkv_cluster::swim::{Input, State, SwimOutput};
 
 use super::{Observation, Options, Simulation};
 
+const TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Failure detection times, one per kill.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Detections {
@@ -36,12 +38,11 @@ pub fn detections(options: Options, count: usize, kill_count: usize) -> Detectio
         let is_detected =
             |it: &Simulation| it.running().all(|node| it.sees(node, killed) == Some(State::Dead));
         let detected = simulation.run_until(TIMEOUT, is_detected);
-        assert!(
-            detected.is_some(),
-            "seed {:#x}: {id} is still alive in the view of some node",
-            options.seed
-        );
-        let is_death = |it: &&Observation| matches!(it.output, SwimOutput::Changed(member) if member.id == id && member.state == State::Dead);
+        assert!(detected.is_some(), "seed {:#x}: death of {id} went undetected", options.seed);
+        let is_death = |observation: &&Observation| match observation.output {
+            SwimOutput::Changed(member) => member.id == id && member.state == State::Dead,
+            _ => false,
+        };
         let observations = simulation.take_observations();
         let times =
             observations.iter().filter(is_death).map(|it| it.at.saturating_since(killed_at));
@@ -51,17 +52,15 @@ pub fn detections(options: Options, count: usize, kill_count: usize) -> Detectio
         simulation.input(killed, Input::Join(&[Simulation::address((killed + 1) % count)]));
         let has_rejoined =
             |it: &Simulation| it.running().all(|node| it.sees(node, killed) == Some(State::Alive));
-        assert!(simulation.run_until(TIMEOUT, has_rejoined).is_some(), "{id} comes back");
+        assert!(simulation.run_until(TIMEOUT, has_rejoined).is_some(), "{id} did not rejoin");
     }
     found.first.sort_unstable();
     found.last.sort_unstable();
     found
 }
 
-const TIMEOUT: Duration = Duration::from_secs(120);
-
 /// Number of times that running nodes were declared dead.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FalsePositives {
     /// Number of times that any node declared a running node dead.
     pub declaration_count: usize,
@@ -82,13 +81,9 @@ pub fn false_positives(options: Options, count: usize, time: Duration) -> FalseP
     simulation.run_for(Duration::from_secs(10));
     simulation.take_observations();
     simulation.set_loss(options.loss_percent);
-    let before = simulation.stats();
-    let mut totals = FalsePositives {
-        declaration_count: 0,
-        death_count: 0,
-        failed_probe_count: 0,
-        datagram_count: 0,
-    };
+    let failed_before = simulation.total(|it| it.failed_probe_count);
+    let sent_before = simulation.total(|it| it.datagram_out_count);
+    let mut totals = FalsePositives::default();
     let mut last_declared = std::collections::BTreeMap::new();
     let end = simulation.now() + time;
     while simulation.now() < end {
@@ -105,9 +100,8 @@ pub fn false_positives(options: Options, count: usize, time: Duration) -> FalseP
             totals.death_count += usize::from(!is_same);
         }
     }
-    let after = simulation.stats();
-    totals.failed_probe_count = after.failed_probe_count - before.failed_probe_count;
-    totals.datagram_count = after.datagram_out_count - before.datagram_out_count;
+    totals.failed_probe_count = simulation.total(|it| it.failed_probe_count) - failed_before;
+    totals.datagram_count = simulation.total(|it| it.datagram_out_count) - sent_before;
     totals
 }
 
@@ -138,14 +132,15 @@ pub fn join(options: Options, count: usize) -> Join {
         simulation.input(node, Input::Join(&seeds));
     }
     let converged = simulation.run_until(TIMEOUT * 5, Simulation::has_converged);
-    let stats = simulation.stats();
+    let datagram_count = simulation.total(|it| it.datagram_out_count);
+    let exchange_count = simulation.total(|it| it.exchange_out_count);
     let joiner = simulation.add();
     simulation.input(joiner, Input::Join(&seeds));
     let joined = simulation.run_until(TIMEOUT * 5, Simulation::has_converged);
     Join {
         converged_after: converged.expect("the nodes converge"),
-        datagram_count: stats.datagram_out_count,
-        exchange_count: stats.exchange_out_count,
+        datagram_count,
+        exchange_count,
         late_join_after: joined.expect("all nodes know the joining node"),
     }
 }

@@ -149,7 +149,7 @@ impl Simulation {
     /// Returns the address of the node at `index`.
     #[must_use]
     pub fn address(index: usize) -> SocketAddr {
-        let host = u32::try_from(index).expect("few nodes") + 1;
+        let host = u32::try_from(index).expect("the node index fits u32") + 1;
         SocketAddr::new(Ipv4Addr::from(0x0a00_0000 + host).into(), 7_000)
     }
 
@@ -162,15 +162,14 @@ impl Simulation {
     pub fn add_as(&mut self, id: MemberId) -> usize {
         let node = self.nodes.len();
         let own = Own { id, address: Self::address(node), run: 0, cluster: 1 };
-        let (backlog, timer_at) = (Vec::new(), None);
         self.nodes.push(Node {
             own,
             swim: None,
             start_count: 0,
             side: 0,
             is_paused: false,
-            backlog,
-            timer_at,
+            backlog: Vec::new(),
+            timer_at: None,
         });
         self.start(node, own.address);
         node
@@ -189,7 +188,7 @@ impl Simulation {
     /// Restarts a killed node at an unused address, with no knowledge of other nodes.
     pub fn start(&mut self, node: usize, address: SocketAddr) {
         let millis = u64::try_from(self.now.saturating_since(Instant::ZERO).as_millis());
-        self.start_at_wall(node, address, WALL_START + millis.expect("a simulation is short"));
+        self.start_at_wall(node, address, WALL_START + millis.expect("the time fits u64"));
     }
 
     /// Like [`Simulation::start`], but with the given wall clock time.
@@ -443,28 +442,9 @@ impl Simulation {
         })
     }
 
-    /// Returns the sum of the running nodes' counters.
+    /// Returns the sum of one counter over the running nodes.
     #[must_use]
-    pub fn stats(&self) -> Stats {
-        self.nodes.iter().filter_map(|it| it.swim.as_ref()).fold(Stats::default(), |sum, it| {
-            let it = it.stats();
-            Stats {
-                probe_count: sum.probe_count + it.probe_count,
-                failed_probe_count: sum.failed_probe_count + it.failed_probe_count,
-                suspicion_count: sum.suspicion_count + it.suspicion_count,
-                refutation_count: sum.refutation_count + it.refutation_count,
-                pause_count: sum.pause_count + it.pause_count,
-                datagram_in_count: sum.datagram_in_count + it.datagram_in_count,
-                datagram_in_bytes: sum.datagram_in_bytes + it.datagram_in_bytes,
-                datagram_out_count: sum.datagram_out_count + it.datagram_out_count,
-                datagram_out_bytes: sum.datagram_out_bytes + it.datagram_out_bytes,
-                exchange_in_count: sum.exchange_in_count + it.exchange_in_count,
-                exchange_out_count: sum.exchange_out_count + it.exchange_out_count,
-                bad_packet_count: sum.bad_packet_count + it.bad_packet_count,
-                foreign_packet_count: sum.foreign_packet_count + it.foreign_packet_count,
-                impostor_packet_count: sum.impostor_packet_count + it.impostor_packet_count,
-                refused_member_count: sum.refused_member_count + it.refused_member_count,
-            }
-        })
+    pub fn total(&self, counter: impl Fn(&Stats) -> u64) -> u64 {
+        self.nodes.iter().filter_map(|it| it.swim.as_ref()).map(|it| counter(it.stats())).sum()
     }
 }

@@ -79,8 +79,7 @@ pub struct Verified {
     pub kept_count: usize,
     /// Number of keys that exist and do not expire.
     pub lasting_count: usize,
-    /// Upper bound on the node's key count, which includes expired keys that were not yet
-    /// collected.
+    /// Upper bound on the node's key count, which includes expired keys not yet collected.
     pub counted_max: usize,
 }
 
@@ -148,7 +147,7 @@ impl Ledger {
     ///
     /// Panics if no write is outstanding.
     pub fn answer(&mut self, reply: &Value, now: Duration) -> Result<(), String> {
-        let sent = self.unanswered.pop_front().expect("an answer belongs to a write");
+        let sent = self.unanswered.pop_front().expect("a write is outstanding");
         let previous = self.settled[sent.key];
         let applied = Span { from: sent.at, to: now };
         let after = self.state_after(previous, &sent, applied);
@@ -258,7 +257,7 @@ impl Ledger {
         } else {
             Mark::read(value).map(Observed::Text)
         };
-        observed.map_err(|error| format!("{}: half a write: holds {error}", self.name(key)))
+        observed.map_err(|error| format!("{}: torn write: holds {error}", self.name(key)))
     }
 
     fn describe_mismatch(&self, key: usize, states: &[State], observed: Observed) -> String {
@@ -314,7 +313,7 @@ impl fmt::Display for State {
             Self::Number(number) => write!(f, "{number}"),
             Self::Text(mark, None) => write!(f, "{mark}"),
             Self::Text(mark, Some(expiry)) => {
-                write!(f, "{mark}, which dies between {:?} and {:?},", expiry.from, expiry.to)
+                write!(f, "{mark}, which expires between {:?} and {:?},", expiry.from, expiry.to)
             }
         }
     }

@@ -84,9 +84,9 @@ fn torn_write_is_reported() {
     let mut half = value(1);
     half.as_mut().unwrap().pop();
     let message = verify(&mut written(&[(0, SET)], 0), [half, None, None]).unwrap_err();
-    assert!(message.contains("client:7:0: half a write"), "{message}");
+    assert!(message.contains("client:7:0: torn write"), "{message}");
     let message = verify(&mut ledger(), [None, None, Some(b"1x".to_vec())]).unwrap_err();
-    assert!(message.contains("client:7:2: half a write: holds no number: 1x"), "{message}");
+    assert!(message.contains("client:7:2: torn write: holds no number: 1x"), "{message}");
 }
 
 #[test]
@@ -173,8 +173,8 @@ fn value_expires_on_time() {
     assert!(check_read(around, value(2)).is_ok());
     assert!(check_read(around, None).is_ok());
     let late = span(2_400, 2_500);
-    assert!(check_read(late, value(2)).is_err(), "it was to be dead");
-    assert!(check_read(late, value(1)).is_err(), "what it replaced stays replaced");
+    assert!(check_read(late, value(2)).is_err(), "the value has expired");
+    assert!(check_read(late, value(1)).is_err(), "the overwritten value must not return");
     let expected = Verified { key_count: 3, counted_max: 1, ..Verified::default() };
     assert_eq!(check_read(late, None), Ok(expected), "it may be there, not yet collected");
 }

@@ -35,11 +35,11 @@ use self::reconnecting::RetryState;
 use super::address::Address;
 use super::connection::{Connection, Received, Sent, Stage};
 use super::lanes::Lanes;
-use crate::drivers::{Failure, thread_cpu_time};
+use crate::drivers::{Failure, ThreadTime, thread_cpu_time};
 use crate::pace::Schedule;
 use crate::proc::thread_cpu_wait;
 use crate::record::{Recorder, RequestOutcome, Sample};
-use crate::workload::{CommandTemplate, Generator, Operation};
+use crate::workload::{CustomCommand, Generator, Operation};
 
 /// How long after the end of the run an open loop keeps sending overdue requests.
 const BACKLOG_DRAIN_MAX: Duration = Duration::from_secs(1);
@@ -63,6 +63,7 @@ const REDIRECT_COUNT_MAX: u8 = 5;
 const INDEX_BITS: u32 = 32;
 const INDEX_MASK: u64 = u32::MAX as u64;
 
+/// The condition under which a thread stops sending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     At(Instant),
@@ -72,7 +73,7 @@ pub(super) enum End {
 /// The work of one thread.
 pub(super) struct Plan {
     pub(super) address: Arc<Address>,
-    pub(super) commands: Arc<[CommandTemplate]>,
+    pub(super) commands: Arc<[CustomCommand]>,
     pub(super) connections: Vec<Connection>,
     pub(super) pipeline: usize,
     /// `None` for a closed loop.
@@ -95,10 +96,7 @@ pub(super) struct Outcome {
     pub(super) failure: Option<Failure>,
     /// The time of the last reply to a measured request, or of the failure.
     pub(super) finished_at: Instant,
-    pub(super) cpu: Duration,
-    /// Time that the thread spent runnable but waiting for a CPU.
-    pub(super) cpu_wait: Duration,
-    pub(super) wall: Duration,
+    pub(super) time: ThreadTime,
 }
 
 /// The attributes shared by requests that complete together, as in a pipeline. Recording such
@@ -125,9 +123,11 @@ pub(super) struct Driver<'a> {
     /// Connections with requests that have not been written yet.
     unflushed: Vec<usize>,
     in_flight: usize,
+    /// Number of requests whose intended start is within the measurement window.
     measured: u64,
     /// Time spent polling without finding work.
     polled: Duration,
+    /// The last time at which a reply arrived or nothing was in flight.
     progress_at: Instant,
     finished_at: Instant,
     /// The time of the last check for connections that have timed out or need replacing.
@@ -181,14 +181,12 @@ impl<'a> Driver<'a> {
         }
         self.count_unsent(now);
         self.recorder.flush();
-        Outcome {
-            recorder: self.recorder,
-            failure,
-            finished_at: self.finished_at,
+        let time = ThreadTime {
             cpu: thread_cpu_time().saturating_sub(cpu_before + self.polled),
             cpu_wait: thread_cpu_wait().saturating_sub(cpu_wait_before),
             wall: now - start,
-        }
+        };
+        Outcome { recorder: self.recorder, failure, finished_at: self.finished_at, time }
     }
 
     fn drive(&mut self) -> Result<(), Failure> {
@@ -398,11 +396,11 @@ impl<'a> Driver<'a> {
     fn flush(&mut self, index: usize) -> Result<(), Failure> {
         let connection = &mut self.plan.connections[index];
         match connection.flush() {
+            // Watch for writability exactly while output is pending.
             Ok(is_done) if is_done == connection.awaits_writable => {
                 connection.awaits_writable = !is_done;
-                let flags = if is_done { EventFlags::IN } else { EventFlags::IN | EventFlags::OUT };
                 let data = event_data(index, self.generations[index]);
-                epoll::modify(&self.epoll, &connection.stream.socket, data, flags)
+                epoll::modify(&self.epoll, &connection.stream.socket, data, interest(connection))
                     .map_err(generator("epoll_ctl"))
             }
             Ok(_) => Ok(()),
@@ -507,13 +505,12 @@ impl<'a> Driver<'a> {
     #[inline]
     fn on_reply(&mut self, index: usize, sent: Sent, answer: RequestOutcome, now: Instant) {
         match sent.stage {
-            Stage::Greeting | Stage::Asking => return,
+            Stage::Greeting | Stage::Asking => {}
             Stage::Read if answer != RequestOutcome::Refused => {
-                return self.push(index, Sent { stage: Stage::Write, ..sent });
+                self.push(index, Sent { stage: Stage::Write, ..sent });
             }
-            Stage::Single | Stage::Read | Stage::Write => {}
+            Stage::Single | Stage::Read | Stage::Write => self.end(&sent, answer, now),
         }
-        self.end(&sent, answer, now);
     }
 
     #[inline]
@@ -532,11 +529,8 @@ impl<'a> Driver<'a> {
 
     /// Records the requests that [`Self::end`] has grouped as completed at `now`.
     fn record_ended(&mut self, now: Instant) {
-        let Some((Completion { started_at, sent_at, operation, answer }, count)) =
-            self.ended.take()
-        else {
-            return;
-        };
+        let Some((completion, count)) = self.ended.take() else { return };
+        let Completion { started_at, sent_at, operation, answer } = completion;
         let service = self.plan.schedule.as_ref().map(|_| now.saturating_duration_since(sent_at));
         let sample =
             Sample { ended_at: now, response: now.saturating_duration_since(started_at), service };
@@ -579,18 +573,17 @@ impl<'a> Driver<'a> {
         let connection = &mut self.plan.connections[index];
         // A connecting socket becomes writable when the connect completes.
         connection.awaits_writable = connection.is_connecting || !connection.is_flushed();
-        let flags = if connection.awaits_writable {
-            EventFlags::IN | EventFlags::OUT
-        } else {
-            EventFlags::IN
-        };
         self.generations[index] = self.generations[index].wrapping_add(1);
         let data = event_data(index, self.generations[index]);
-        epoll::add(&self.epoll, &connection.stream.socket, data, flags)
+        epoll::add(&self.epoll, &connection.stream.socket, data, interest(connection))
             .map_err(generator("epoll_ctl"))?;
         self.offer(index);
         Ok(())
     }
+}
+
+fn interest(connection: &Connection) -> EventFlags {
+    if connection.awaits_writable { EventFlags::IN | EventFlags::OUT } else { EventFlags::IN }
 }
 
 /// Packs a connection's index and generation into the data of an epoll event.

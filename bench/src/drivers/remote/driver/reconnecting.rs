@@ -29,27 +29,19 @@ impl Driver<'_> {
     pub(super) fn check_connections(&mut self, now: Instant) -> Result<(), Failure> {
         for index in 0..self.plan.connections.len() {
             let connection = &self.plan.connections[index];
+            let age = |since: Instant| now.saturating_duration_since(since);
+            let is_idle = connection.is_usable() && connection.in_flight.is_empty();
+            let is_opening = !connection.is_usable() && !self.is_backing_off(index);
             if self.retry_states[index].retry_at.is_some_and(|at| now >= at) {
                 self.reconnect(index)?;
-                continue;
-            }
-            if connection.is_usable()
-                && connection.in_flight.is_empty()
-                && !self.is_server_ready(index)
-            {
-                self.replace(index)?;
-                continue;
-            }
-            let is_late = |limit| {
-                let oldest = connection.in_flight.front();
-                oldest.is_some_and(|it| now.saturating_duration_since(it.sent_at) > limit)
-            };
-            let age = now.saturating_duration_since(connection.opened_at);
-            if !connection.is_usable() && !self.is_backing_off(index) && age > GREETING_TIMEOUT {
+            } else if is_idle && !self.is_server_ready(index) {
+                self.deregister(index);
+                self.reconnect(index)?;
+            } else if is_opening && age(connection.opened_at) > GREETING_TIMEOUT {
                 self.on_connection_lost(index, "timed out during connection setup")?;
-                continue;
-            }
-            if let Some(limit) = self.plan.request_timeout.filter(|limit| is_late(*limit)) {
+            } else if let Some(limit) = self.plan.request_timeout
+                && connection.in_flight.front().is_some_and(|oldest| age(oldest.sent_at) > limit)
+            {
                 self.on_connection_lost(index, &format!("no reply for {} s", limit.as_secs_f64()))?;
             }
         }
@@ -77,6 +69,8 @@ impl Driver<'_> {
         self.fail(index, cause, now)
     }
 
+    /// Tries the next server at once. After all servers have failed, backs off, or gives up if
+    /// `reconnect_for` has elapsed.
     fn fail(&mut self, index: usize, cause: &str, now: Instant) -> Result<(), Failure> {
         self.deregister(index);
         let connection = &self.plan.connections[index];
@@ -88,13 +82,13 @@ impl Driver<'_> {
         let server_count = self.plan.address.alternative_count();
         if retry_state.attempts > 0 && retry_state.attempts.is_multiple_of(server_count) {
             if now - since >= self.plan.reconnect_for {
-                let again = if is_first {
+                let retry_error = if is_first {
                     "the server closes connections without replying".to_owned()
                 } else {
                     cause.to_owned()
                 };
                 let target = self.plan.address.name();
-                return Err(Failure::ConnectionLost { target, cause: first, again });
+                return Err(Failure::ConnectionLost { target, cause: first, retry_error });
             }
             retry_state.retry_at = Some(now + RETRY_PAUSE);
             return Ok(());
@@ -107,14 +101,9 @@ impl Driver<'_> {
         self.lanes.ready(self.plan.connections[index].endpoint).retain(|&it| it != index);
         self.unflushed.retain(|&it| it != index);
         let connection = &mut self.plan.connections[index];
+        // After a failed attempt, the socket is no longer registered.
         let _ = epoll::delete(&self.epoll, &connection.stream.socket);
         connection.is_ready = false;
-    }
-
-    /// Replaces an idle connection to a server that is no longer ready.
-    fn replace(&mut self, index: usize) -> Result<(), Failure> {
-        self.deregister(index);
-        self.reconnect(index)
     }
 
     /// Connects to the next server that is ready.

@@ -1,7 +1,6 @@
 //! Tests against two fake primaries that redirect like Redis Cluster.
 
 use std::sync::Mutex;
-use std::sync::atomic::AtomicU16;
 
 use gridkv_cluster::Slot;
 use gridkv_core::rdb::Commands;
@@ -12,7 +11,7 @@ use super::*;
 struct Cluster {
     ports: [u16; 2],
     /// The first slot of the second node. `CLUSTER SLOTS` always reports 8192.
-    border: AtomicU16,
+    border: u16,
     /// True if the first node's slots from 8192 on are still migrating to it.
     is_moving: AtomicBool,
     redirect_count: AtomicU64,
@@ -24,7 +23,7 @@ impl Cluster {
     fn start(border: u16) -> Arc<Self> {
         let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let ports = listeners.each_ref().map(|it| it.local_addr().unwrap().port());
-        let cluster = Arc::new(Self { ports, border: border.into(), ..Self::default() });
+        let cluster = Arc::new(Self { ports, border, ..Self::default() });
         for (node, listener) in listeners.into_iter().enumerate() {
             let cluster = Arc::clone(&cluster);
             thread::spawn(move || {
@@ -59,77 +58,56 @@ impl Cluster {
         match &words[0][..] {
             b"INFO" => return "$17\r\ncluster_enabled:1\r\n".to_owned(),
             b"CLUSTER" => {
-                return format!(
-                    "*2\r\n{}{}",
-                    range(0, 8191, self.ports[0]),
-                    range(8192, 16383, self.ports[1])
-                );
+                let [first, second] = self.ports;
+                return format!("*2\r\n{}{}", range(0, 8191, first), range(8192, 16383, second));
             }
             b"GET" | b"SET" => {}
             _ => return "+OK\r\n".to_owned(),
         }
         let slot = Slot::of(&words[1]).number();
-        let owner = usize::from(slot >= self.border.load(Ordering::Relaxed));
+        let owner = usize::from(slot >= self.border);
         let is_moving = self.is_moving.load(Ordering::Relaxed) && owner == 0 && slot >= 8192;
         if node == owner && (is_asking || !is_moving) {
             self.served.lock().unwrap()[node].push(words[1].clone());
             return "+OK\r\n".to_owned();
         }
         self.redirect_count.fetch_add(1, Ordering::Relaxed);
-        format!(
-            "-{} {slot} 127.0.0.1:{}\r\n",
-            if is_moving && node == 1 { "ASK" } else { "MOVED" },
-            self.ports[1 - node]
-        )
+        let kind = if is_moving && node == 1 { "ASK" } else { "MOVED" };
+        format!("-{kind} {slot} 127.0.0.1:{}\r\n", self.ports[1 - node])
     }
 
-    fn target(&self, query: &str, options: &str) -> RemoteTarget {
-        open_url(
-            &format!("resp://127.0.0.1:{}{query}", self.ports[1]),
-            &format!("--warmup 0s {options}"),
-        )
-        .unwrap()
+    fn url(&self) -> String {
+        format!("resp://127.0.0.1:{}", self.ports[1])
     }
 }
 
 #[test]
 fn each_key_is_loaded_once_at_its_primary() {
     let cluster = Cluster::start(8192);
-    assert_eq!(
-        cluster.target("", "--load --keys 1001 -c 1 --threads 3").prepare().unwrap().primaries,
-        Some(2)
-    );
+    let mut target = open_url(&cluster.url(), "--load --keys 1001 -c 1 --threads 3").unwrap();
+    assert_eq!(target.prepare().unwrap().primaries, Some(2));
     let mut keys = cluster.served.lock().unwrap().concat();
     keys.sort_unstable();
     assert_eq!((keys.len(), cluster.redirect_count.load(Ordering::Relaxed)), (1001, 0));
     assert!(keys.windows(2).all(|it| it[0] != it[1]));
-    assert!(
-        cluster
-            .target("?slots=no", "--load --keys 100")
-            .prepare()
-            .unwrap_err()
-            .to_string()
-            .contains("MOVED")
-    );
+    let mut unrouted = open_url(&(cluster.url() + "?slots=no"), "--load --keys 100").unwrap();
+    assert!(unrouted.prepare().unwrap_err().to_string().contains("MOVED"));
 }
 
 #[test]
 fn custom_command_is_routed_by_its_key() {
     let cluster = Cluster::start(8192);
     let mut options = parse_measure("in-core", "-n 200 -c 2 --warmup 0s --mix own=1");
-    options.workload.own_commands.push(CommandTemplate::parse("own=GET other:{key}").unwrap());
-    let url = format!("resp://127.0.0.1:{}", cluster.ports[0]);
-    RemoteTarget::open(&url, options.workload.workload().unwrap(), options)
-        .unwrap()
-        .measure()
-        .unwrap();
+    options.workload.own_commands.push(CustomCommand::parse("own=GET other:{key}").unwrap());
+    let workload = options.workload.workload().unwrap();
+    RemoteTarget::open(&cluster.url(), workload, options).unwrap().measure().unwrap();
     assert_eq!(cluster.redirect_count.load(Ordering::Relaxed), 0);
 }
 
 #[test]
 fn hot_key_makes_a_hot_node() {
     let cluster = Cluster::start(8192);
-    let recorder = cluster.target("", "--keys 1 -n 500 -c 4 -P 8").measure().unwrap().recorder;
+    let recorder = measure(&cluster.url(), "--keys 1 -n 500 -c 4 -P 8").recorder;
     let counts = cluster.served.lock().unwrap().each_ref().map(Vec::len);
     assert!(recorder.completed == 500 && counts.contains(&500), "{counts:?}");
 }
@@ -139,16 +117,10 @@ fn moved_and_moving_slots_are_followed() {
     for (is_moving, pace) in [(false, "-P 4"), (true, "-P 4"), (true, "--rate 50000 --mix rmw=1")] {
         let cluster = Cluster::start(12_000);
         cluster.is_moving.store(is_moving, Ordering::Relaxed);
-        let recorder = cluster
-            .target("", &format!("--keys 20 -n 2000 -c 4 {pace}"))
-            .measure()
-            .unwrap()
-            .recorder;
+        let recorder = measure(&cluster.url(), &format!("--keys 20 -n 2000 -c 4 {pace}")).recorder;
         assert_eq!((recorder.completed, recorder.errors.failed_requests()), (2000, 0), "{pace}");
         let redirect_count = cluster.redirect_count.load(Ordering::Relaxed);
-        assert!(
-            redirect_count > 0 && (redirect_count > 100) == is_moving,
-            "only a move is remembered: {redirect_count}"
-        );
+        assert!(redirect_count > 0);
+        assert_eq!(redirect_count > 100, is_moving, "only MOVED is cached: {redirect_count}");
     }
 }

@@ -52,13 +52,26 @@ impl Responder {
         Self { address }
     }
 
+    fn url(&self) -> String {
+        format!("resp://{}", self.address)
+    }
+
     fn target(&self, options: &str) -> RemoteTarget {
-        open(self.address, options).unwrap_or_else(|failure| panic!("{failure}"))
+        open_url(&self.url(), options).unwrap()
+    }
+
+    fn measure(&self, options: &str) -> Measurement {
+        measure(&self.url(), options)
     }
 }
 
-fn open(address: SocketAddr, options: &str) -> Result<RemoteTarget, Failure> {
-    open_url(&format!("resp://{address}"), options)
+/// Measures one run without warm-up.
+fn measure(url: &str, options: &str) -> Measurement {
+    open_url(url, &format!("{options} --warmup 0s")).unwrap().measure().unwrap()
+}
+
+fn open_error(url: &str) -> String {
+    open_url(url, "").err().unwrap().to_string()
 }
 
 fn open_url(url: &str, options: &str) -> Result<RemoteTarget, Failure> {
@@ -78,14 +91,14 @@ fn serve(mut stream: impl Read + Write, react: &React, requests: &AtomicU64) {
         while let Step::Request { consumed } =
             parser.parse(&input[taken..filled], &limits, &mut arguments).unwrap()
         {
+            let name = arguments.get(0, &input[taken..filled]);
             taken += consumed;
-            let request = &input[taken - consumed..filled];
-            if arguments.get(0, request) == b"PING" || arguments.get(0, request) == b"INFO" {
+            if name == b"PING" || name == b"INFO" {
                 output.extend_from_slice(b"+PONG\r\n");
                 continue;
             }
             let number = requests.fetch_add(1, Ordering::Relaxed) + 1;
-            match react(number, arguments.get(0, request)) {
+            match react(number, name) {
                 Reaction::Reply(reply) => output.extend_from_slice(reply),
                 Reaction::Close => return,
             }
@@ -99,12 +112,14 @@ fn serve(mut stream: impl Read + Write, react: &React, requests: &AtomicU64) {
     }
 }
 
+/// Replies with a value to a read and with OK to anything else.
+fn default_reply(name: &[u8]) -> Reaction {
+    if name == b"GET" { Reaction::Reply(b"$3\r\nabc\r\n") } else { OK }
+}
+
 #[test]
 fn every_request_is_answered_and_counted_once() {
-    let responder = Responder::start(|_, name| match name {
-        b"GET" => Reaction::Reply(b"$3\r\nabc\r\n"),
-        _ => OK,
-    });
+    let responder = Responder::start(|_, name| default_reply(name));
     for options in [
         "-n 10007 -c 7 -P 16 --threads 2 --warmup 0s",
         "-n 5003 -c 3 -P 1 --threads 1 --warmup 20ms --client-cpus 0",
@@ -124,7 +139,7 @@ fn every_request_is_answered_and_counted_once() {
 #[test]
 fn null_replies_count_as_missing_keys() {
     let responder = Responder::start(|_, _| Reaction::Reply(b"$-1\r\n"));
-    let measurement = responder.target("-n 100 --reads 1 --warmup 0s").measure().unwrap();
+    let measurement = responder.measure("-n 100 --reads 1");
     assert_eq!((measurement.recorder.completed, measurement.recorder.missing), (100, 100));
 }
 
@@ -135,7 +150,7 @@ fn replies_larger_than_the_buffer_are_received() {
     reply.extend_from_slice(b"\r\n");
     let reply: &'static [u8] = reply.leak();
     let responder = Responder::start(move |_, _| Reaction::Reply(reply));
-    let measurement = responder.target("-n 100 -c 2 -P 3 --warmup 0s").measure().unwrap();
+    let measurement = responder.measure("-n 100 -c 2 -P 3");
     assert_eq!(measurement.recorder.completed, 100);
 }
 
@@ -145,7 +160,7 @@ fn error_replies_are_counted_and_first_is_kept() {
         0 => Reaction::Reply(b"-OOM no room\r\n"),
         _ => OK,
     });
-    let measurement = responder.target("-n 1000 -P 8 --warmup 0s").measure().unwrap();
+    let measurement = responder.measure("-n 1000 -P 8");
     assert_eq!(measurement.partial, None);
     assert_eq!(measurement.recorder.completed, 900);
     assert_eq!(measurement.recorder.errors.error_replies, 100);
@@ -172,7 +187,6 @@ fn stall_delays_every_request_due_during_it() {
     assert_eq!(measurement.recorder.send_delays.count(), 4000);
 }
 
-/// Requests that were due but never sent are counted, with their waiting time.
 #[test]
 fn unsent_requests_count_with_their_wait() {
     let responder = Responder::start(|_, _| {
@@ -192,25 +206,22 @@ fn unsent_requests_count_with_their_wait() {
 #[test]
 fn connection_that_ends_is_counted_and_replaced() {
     let responder = Responder::start(|number, _| if number == 500 { Reaction::Close } else { OK });
-    let measurement = responder.target("-n 2000 -c 4 -P 1 --warmup 0s").measure().unwrap();
+    let measurement = responder.measure("-n 2000 -c 4 -P 1");
     assert_eq!(measurement.partial, None);
     let errors = &measurement.recorder.errors;
     assert_eq!((errors.lost_connections, errors.unanswered), (1, 1));
     assert_eq!(measurement.recorder.completed, 1999);
 }
 
-/// A server that dies yields a partial result with the reason.
 #[test]
 fn dying_server_leaves_a_partial_result() {
     // One connection for the initial probe, then four for the load.
     let responder =
         Responder::accepting(5, |number, _| if number > 500 { Reaction::Close } else { OK });
-    let measurement = responder.target("-n 100000 -c 4 --warmup 0s").measure().unwrap();
+    let measurement = responder.measure("-n 100000 -c 4");
     let reason = measurement.partial.unwrap();
-    assert!(
-        reason.starts_with(&format!("{} failed during the run", responder.address)),
-        "{reason}"
-    );
+    let expected = format!("{} failed during the run", responder.address);
+    assert!(reason.starts_with(&expected), "{reason}");
     assert!(measurement.recorder.errors.lost_connections > 0);
     assert!(measurement.recorder.completed <= 500);
 }
@@ -232,7 +243,7 @@ fn malformed_reply_is_reported() {
         (b"+OK\r\n-ERR max number of clients\r\n", "unsolicited reply: ERR max number"),
     ] {
         let responder = Responder::start(move |_, _| Reaction::Reply(reply));
-        let measurement = responder.target("-n 100 -c 1 --warmup 0s").measure().unwrap();
+        let measurement = responder.measure("-n 100 -c 1");
         let reason = measurement.partial.unwrap();
         assert!(reason.contains(expected), "{reason}");
     }
@@ -241,7 +252,7 @@ fn malformed_reply_is_reported() {
 #[test]
 fn refused_connection_is_a_clear_error() {
     let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let text = open(address, "").err().unwrap().to_string();
+    let text = open_error(&format!("resp://{address}"));
     assert_eq!(text, format!("cannot connect to {address}: Connection refused (os error 111)"));
 }
 
@@ -294,11 +305,7 @@ fn refused_write_is_not_excused_by_wait() {
     let responder = Responder::start(|_, name| {
         Reaction::Reply(if name == b"SET" { b"-OOM\r\n" } else { b":1\r\n" })
     });
-    let mut target = open_url(
-        &format!("resp://{}?wait=1", responder.address),
-        "-n 50 -c 2 -P 4 --reads 0 --warmup 0s",
-    )
-    .unwrap();
-    let errors = target.measure().unwrap().recorder.errors;
+    let url = format!("{}?wait=1", responder.url());
+    let errors = measure(&url, "-n 50 -c 2 -P 4 --reads 0").recorder.errors;
     assert_eq!((errors.error_replies, errors.first_error_reply.as_deref()), (50, Some("OOM")));
 }

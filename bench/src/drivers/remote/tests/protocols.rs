@@ -10,11 +10,6 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use super::*;
 use crate::workload::Operation;
 
-/// Replies with a value to a read and with OK to anything else.
-fn usual(name: &[u8]) -> Reaction {
-    if name == b"GET" { Reaction::Reply(b"$3\r\nabc\r\n") } else { OK }
-}
-
 /// The number of requests for each command.
 type Counts = Arc<Mutex<BTreeMap<Vec<u8>, u64>>>;
 
@@ -23,7 +18,7 @@ fn counting() -> (Responder, Counts) {
     let shared = Arc::clone(&counts);
     let responder = Responder::start(move |_, name| {
         *shared.lock().unwrap().entry(name.to_vec()).or_default() += 1;
-        usual(name)
+        default_reply(name)
     });
     (responder, counts)
 }
@@ -50,8 +45,7 @@ fn refused_read_is_not_followed_by_a_write() {
         b"GET" => Reaction::Reply(b"-ERR no\r\n"),
         _ => Reaction::Close,
     });
-    let options = "-n 100 -c 2 --warmup 0s --mix rmw=1";
-    let measurement = responder.target(options).measure().unwrap();
+    let measurement = responder.measure("-n 100 -c 2 --mix rmw=1");
     assert_eq!(measurement.partial, None);
     assert_eq!(measurement.recorder.errors.error_replies, 100);
 }
@@ -59,12 +53,7 @@ fn refused_read_is_not_followed_by_a_write() {
 #[test]
 fn scans_and_custom_commands_are_sent_verbatim() {
     let (responder, counts) = counting();
-    let mut target = open_url(
-        &format!("resp://{}", responder.address),
-        "-n 1000 -c 2 --warmup 0s --mix scan=0.5,push=0.5 --command push=LPUSH_{key}",
-    )
-    .unwrap();
-    target.measure().unwrap();
+    responder.measure("-n 1000 -c 2 --mix scan=0.5,push=0.5 --command push=LPUSH_{key}");
     let counts = counts.lock().unwrap();
     let pushes: u64 =
         counts.iter().filter(|it| it.0.starts_with(b"LPUSH_key:")).map(|it| it.1).sum();
@@ -75,35 +64,30 @@ fn scans_and_custom_commands_are_sent_verbatim() {
 fn each_connection_begins_with_its_greeting() {
     let (responder, counts) = counting();
     let url = format!("resp://me:secret@{}?resp=3&consistency=all", responder.address);
-    let mut target = open_url(&url, "-n 1000 -c 7 --warmup 0s").unwrap();
-    let measurement = target.measure().unwrap();
+    let measurement = measure(&url, "-n 1000 -c 7");
     assert_eq!((measurement.recorder.completed, measurement.partial), (1000, None));
     let counts = counts.lock().unwrap();
     // Seven load connections and the initial probe.
     assert_eq!((counts[&b"HELLO"[..]], counts[&b"GRIDKV"[..]]), (8, 8));
 }
 
-/// An authentication error is distinguished from an unreachable server.
 #[test]
 fn missing_password_differs_from_a_dead_server() {
     let responder =
         Responder::start(|_, _| Reaction::Reply(b"-NOAUTH Authentication required.\r\n"));
-    // The responder handles `PING` itself, so a greeting command is needed to trigger the error.
-    let url = format!("resp://{}?consistency=one", responder.address);
-    let text = open_url(&url, "").err().unwrap().to_string();
+    // The responder handles `PING` itself, so a handshake command is needed to trigger the error.
+    let text = open_error(&format!("{}?consistency=one", responder.url()));
     assert!(text.contains("rejected the connection: NOAUTH"), "{text}");
     assert!(text.contains("resp://USER:PASSWORD@HOST:PORT"), "{text}");
 }
 
-/// A rejected greeting is reported with the server's error message.
 #[test]
 fn refused_greeting_quotes_the_server() {
     let responder = Responder::start(|_, name| match name {
         b"AUTH" => Reaction::Reply(b"-WRONGPASS invalid\r\n"),
         _ => OK,
     });
-    let url = format!("resp://:no@{}", responder.address);
-    let text = open_url(&url, "").err().unwrap().to_string();
+    let text = open_error(&format!("resp://:no@{}", responder.address));
     assert_eq!(text, format!("{} rejected the connection: WRONGPASS invalid", responder.address));
 }
 
@@ -112,8 +96,7 @@ fn connections_are_spread_over_all_servers() {
     let servers: Vec<(Responder, Counts)> = (0..3).map(|_| counting()).collect();
     let addresses: Vec<String> = servers.iter().map(|it| it.0.address.to_string()).collect();
     let url = format!("resp://{}", addresses.join(","));
-    let mut target = open_url(&url, "-n 3000 -c 6 --warmup 0s --reads 1").unwrap();
-    assert_eq!(target.measure().unwrap().recorder.completed, 3000);
+    assert_eq!(measure(&url, "-n 3000 -c 6 --reads 1").recorder.completed, 3000);
     for (_, counts) in &servers {
         assert!(counts.lock().unwrap()[&b"GET"[..]] >= 2, "one for each connection");
     }
@@ -123,29 +106,22 @@ fn connections_are_spread_over_all_servers() {
 fn lost_connections_fail_over_to_another_server() {
     let (good, _) = counting();
     // Accept one connection for the probe and three for the load, then stop listening.
-    let gone = Responder::accepting(
-        4,
-        |_, name| {
-            if name == b"GET" { Reaction::Close } else { usual(name) }
-        },
-    );
+    let gone = Responder::accepting(4, |_, name| if name == b"GET" { Reaction::Close } else { OK });
     let url = format!("resp://{},{}", good.address, gone.address);
-    let mut target = open_url(&url, "-n 20000 -c 6 --warmup 0s --reads 1").unwrap();
-    let measurement = target.measure().unwrap();
+    let measurement = measure(&url, "-n 20000 -c 6 --reads 1");
     assert_eq!(measurement.partial, None);
     let errors = &measurement.recorder.errors;
     assert!(errors.lost_connections >= 3, "{errors:?}");
     assert_eq!(measurement.recorder.completed + errors.unanswered, 20_000);
 }
 
-/// Connections to a hanging server time out and fail over.
 #[test]
 fn hanging_server_triggers_failover() {
     let (good, _) = counting();
     let hanging = Responder::start(|_, _| Reaction::Reply(b""));
     let url = format!("resp://{},{}", good.address, hanging.address);
-    let options = "-n 5000 -c 4 --warmup 0s --reads 1 --request-timeout 300ms --reconnect-for 20s";
-    let measurement = open_url(&url, options).unwrap().measure().unwrap();
+    let options = "-n 5000 -c 4 --reads 1 --request-timeout 300ms --reconnect-for 20s";
+    let measurement = measure(&url, options);
     assert_eq!(measurement.partial, None);
     let errors = &measurement.recorder.errors;
     // On a busy machine, the healthy server may also time out.
@@ -162,17 +138,13 @@ fn load_resumes_on_a_restarted_server() {
     let address = listener.local_addr().unwrap();
     let serve_some = |listener: TcpListener, count: usize, number_max: u64| {
         let requests = AtomicU64::new(0);
-        let react: Box<React> =
-            Box::new(
-                move |number, name| {
-                    if number > number_max { Reaction::Close } else { usual(name) }
-                },
-            );
+        let react = move |number: u64, name: &[u8]| {
+            if number > number_max { Reaction::Close } else { default_reply(name) }
+        };
         thread::scope(|scope| {
             for _ in 0..count {
                 let (stream, _) = listener.accept().unwrap();
-                let (react, requests) = (&*react, &requests);
-                scope.spawn(move || serve(stream, react, requests));
+                scope.spawn(|| serve(stream, &react, &requests));
             }
             drop(listener);
         });
@@ -182,19 +154,10 @@ fn load_resumes_on_a_restarted_server() {
         serve_some(listener, 3, 500);
         // The port has no listener for a while.
         thread::sleep(Duration::from_millis(200));
-        let again = rustix::net::socket(
-            rustix::net::AddressFamily::INET,
-            rustix::net::SocketType::STREAM,
-            None,
-        )
-        .unwrap();
-        rustix::net::sockopt::set_socket_reuseaddr(&again, true).unwrap();
-        rustix::net::bind(&again, &address).unwrap();
-        rustix::net::listen(&again, 16).unwrap();
-        serve_some(TcpListener::from(again), 2, u64::MAX);
+        serve_some(TcpListener::bind(address).unwrap(), 2, u64::MAX);
     });
-    let options = "-n 2000 -c 2 --warmup 0s --reads 1 --reconnect-for 20s";
-    let measurement = open(address, options).unwrap().measure().unwrap();
+    let options = "-n 2000 -c 2 --reads 1 --reconnect-for 20s";
+    let measurement = measure(&format!("resp://{address}"), options);
     assert_eq!(measurement.partial, None);
     let errors = &measurement.recorder.errors;
     assert_eq!(measurement.recorder.completed + errors.unanswered, 2000);
@@ -222,7 +185,9 @@ fn start_tls() -> (SocketAddr, tempfile::NamedTempFile) {
         for stream in listener.incoming() {
             let session = ServerConnection::new(Arc::clone(&config)).unwrap();
             let stream = StreamOwned::new(session, stream.unwrap());
-            thread::spawn(move || serve(stream, &|_, name| usual(name), &AtomicU64::new(0)));
+            thread::spawn(move || {
+                serve(stream, &|_, name| default_reply(name), &AtomicU64::new(0))
+            });
         }
     });
     (address, file)
@@ -244,17 +209,17 @@ fn tls_carries_requests_and_replies_of_any_length() {
     }
 }
 
-/// An untrusted certificate is rejected unless `insecure=yes` is given.
 #[test]
 fn untrusted_certificate_is_refused_by_default() {
     let (address, _certificate) = start_tls();
-    let text = open_url(&format!("resps://{address}"), "").err().unwrap().to_string();
+    let text = open_error(&format!("resps://{address}"));
     assert!(text.contains("invalid peer certificate"), "{text}");
-    let mut target =
-        open_url(&format!("resps://{address}?insecure=yes"), "-n 100 --warmup 0s").unwrap();
-    assert_eq!(target.measure().unwrap().recorder.completed, 100);
+    assert_eq!(
+        measure(&format!("resps://{address}?insecure=yes"), "-n 100").recorder.completed,
+        100
+    );
     // A plaintext connection to a TLS server fails.
-    let text = open_url(&format!("resp://{address}"), "").err().unwrap().to_string();
+    let text = open_error(&format!("resp://{address}"));
     assert!(text.contains(&address.to_string()), "{text}");
 }
 

@@ -14,8 +14,6 @@
 //! All lengths are in view box units, which the page scales to its width. The figure also embeds
 //! its points as JSON (`data-plot`) for the tooltip script.
 
-use std::fmt::Write as _;
-
 use serde_json::{Value, json};
 
 use super::escape::{escaped, quoted};
@@ -83,8 +81,6 @@ const DASHED_DASHES: [&str; 3] = ["5 4", "2 3", "5 3 2 3"];
 /// Series with at most this many points get a marker for each point.
 const MARKED_POINTS_MAX: usize = 40;
 
-const INFALLIBLE: &str = "writing to a String cannot fail";
-
 /// The layout of a plot.
 struct Frame {
     left: f64,
@@ -139,29 +135,25 @@ impl Frame {
 
 /// Appends the plot to `out` as a figure element.
 pub(super) fn draw(plot: &Plot, (class, width): Size, out: &mut String) {
-    let lines: Vec<Vec<Place>> = plot
-        .series
-        .iter()
-        .map(|it| thin::thinned(&it.points, plot.x.scale, plot.y.scale))
-        .collect();
+    let sample = |series: &Series| thin::thinned(&series.points, plot.x.scale, plot.y.scale);
+    let lines: Vec<Vec<Place>> = plot.series.iter().map(sample).collect();
     let caption = format!("<figcaption>{}</figcaption>\n", escaped(&plot.title));
     let Some(frame) = Frame::of(plot, &lines, width) else {
-        write!(out, "<figure class=\"plot {class}\">\n{caption}").expect(INFALLIBLE);
+        append!(out, "<figure class=\"plot {class}\">\n{caption}");
         out.push_str("<p class=\"empty\">no data</p>\n</figure>\n");
         return;
     };
     let data = quoted(&data(plot, &frame, &lines).to_string());
-    write!(out, "<figure class=\"plot {class}\" data-plot='{data}'>\n{caption}").expect(INFALLIBLE);
+    append!(out, "<figure class=\"plot {class}\" data-plot='{data}'>\n{caption}");
     legend(plot, &lines, out);
     let about = escaped(&description(plot));
-    writeln!(
+    append_line!(
         out,
         "<div class=\"scroll canvas\" tabindex=\"0\" role=\"group\" aria-label=\"{}\">\
          <svg viewBox=\"0 0 {width} {}\" role=\"img\" aria-label=\"{about}\">",
         escaped(&plot.title),
         frame.bottom + BOTTOM_MARGIN
-    )
-    .expect(INFALLIBLE);
+    );
     axes(plot, &frame, out);
     mark_lines(&frame, out);
     for (index, (series, places)) in plot.series.iter().zip(&lines).enumerate() {
@@ -192,17 +184,13 @@ fn edge_title(axis: &Axis, frame: &Frame) -> String {
     marks::shortened(&axis_title(axis), ((frame.right - frame.left) / LETTER_WIDTH) as usize)
 }
 
-/// Builds the data for the tooltip script.
+/// Builds the data for the tooltip script. A point is its position, followed by its values.
 fn data(plot: &Plot, frame: &Frame, lines: &[Vec<Place>]) -> Value {
     let axis = |it: &Axis| json!({ "label": it.label, "unit": it.unit, "scale": it.scale.name() });
     let place = |point: (f64, f64)| {
         let (x, y) = frame.point(point)?;
-        Some(json!([
-            (x * 10.0).round() / 10.0,
-            (y * 10.0).round() / 10.0,
-            point.0,
-            digits(point.1)
-        ]))
+        let [x, y] = [x, y].map(|it| (it * 10.0).round() / 10.0);
+        Some(json!([x, y, point.0, digits(point.1)]))
     };
     let series = plot.series.iter().zip(lines).enumerate().map(|(index, (series, places))| {
         let points: Vec<Value> = places.iter().flatten().filter_map(|it| place(*it)).collect();
@@ -231,14 +219,13 @@ fn legend(plot: &Plot, lines: &[Vec<Place>], out: &mut String) {
         let marker =
             if count <= MARKED_POINTS_MAX { marker(index, 23.0, 6.0) } else { String::new() };
         let note = if count == 0 { " (no data)" } else { "" };
-        writeln!(
+        append_line!(
             out,
-            "<li><svg class=\"swatch\" viewBox=\"0 0 46 12\" aria-hidden=\"true\"><g class=\"s{color}\">\
-             <path class=\"line\" stroke-dasharray=\"{dashes}\" d=\"M0 6H46\"/>\
+            "<li><svg class=\"swatch\" viewBox=\"0 0 46 12\" aria-hidden=\"true\"><g \
+             class=\"s{color}\"><path class=\"line\" stroke-dasharray=\"{dashes}\" d=\"M0 6H46\"/>\
              <path class=\"marker\" d=\"{marker}\"/></g></svg>{}{note}</li>",
             escaped(&series.name)
-        )
-        .expect(INFALLIBLE);
+        );
     }
     out.push_str("</ul>\n");
 }
@@ -270,10 +257,10 @@ fn axes(plot: &Plot, frame: &Frame, out: &mut String) {
     let mut grid = String::new();
     let mut labels = String::new();
     for tick in y_ticks {
-        write!(grid, "M{left:.1} {:.1}H{right:.1}", frame.up(tick.at)).expect(INFALLIBLE);
+        append!(grid, "M{left:.1} {:.1}H{right:.1}", frame.up(tick.at));
     }
     for tick in &x_ticks {
-        write!(grid, "M{:.1} {top:.1}V{bottom:.1}", frame.across(tick.at)).expect(INFALLIBLE);
+        append!(grid, "M{:.1} {top:.1}V{bottom:.1}", frame.across(tick.at));
     }
     for tick in y_labels {
         let (x, y) = (left - 8.0, frame.up(tick.at) + 4.0);
@@ -283,18 +270,13 @@ fn axes(plot: &Plot, frame: &Frame, out: &mut String) {
         label(&mut labels, "tick middle", frame.across(tick.at), bottom + 18.0, &tick.label);
     }
     label(&mut labels, "axis", 2.0, 16.0, &edge_title(&plot.y, frame));
-    label(
-        &mut labels,
-        "axis middle",
-        (left + right) / 2.0,
-        bottom + 39.0,
-        &edge_title(&plot.x, frame),
-    );
-    writeln!(
+    let center = (left + right) / 2.0;
+    label(&mut labels, "axis middle", center, bottom + 39.0, &edge_title(&plot.x, frame));
+    append_line!(
         out,
-        "<path class=\"grid\" d=\"{grid}\"/>\n<path class=\"frame\" d=\"M{left:.1} {top:.1}V{bottom:.1}H{right:.1}\"/>\n{labels}"
-    )
-    .expect(INFALLIBLE);
+        "<path class=\"grid\" d=\"{grid}\"/>\n<path class=\"frame\" d=\"M{left:.1} \
+         {top:.1}V{bottom:.1}H{right:.1}\"/>\n{labels}"
+    );
 }
 
 /// Selects ticks whose labels do not overlap, preferring major ticks. `extent` returns the center
@@ -317,31 +299,29 @@ fn fitting(ticks: &[Tick], extent: impl Fn(&Tick) -> (f64, f64)) -> Vec<&Tick> {
 }
 
 fn label(out: &mut String, class: &str, x: f64, y: f64, text: &str) {
-    writeln!(out, "<text class=\"{class}\" x=\"{x:.1}\" y=\"{y:.1}\">{}</text>", escaped(text))
-        .expect(INFALLIBLE);
+    append_line!(out, "<text class=\"{class}\" x=\"{x:.1}\" y=\"{y:.1}\">{}</text>", escaped(text));
 }
 
 fn line(index: usize, style: SeriesStyle, frame: &Frame, places: &[Place], out: &mut String) {
-    let points: Vec<Option<(f64, f64)>> =
-        places.iter().map(|it| it.and_then(|it| frame.point(it))).collect();
+    let points: Vec<Option<(f64, f64)>> = places.iter().map(|&it| frame.point(it?)).collect();
     let is_sparse = points.iter().flatten().count() <= MARKED_POINTS_MAX;
     let (mut path, mut markers) = (String::new(), String::new());
     for run in points.split(Option::is_none) {
         for (at, &(x, y)) in run.iter().flatten().enumerate() {
             let verb = if at == 0 { 'M' } else { 'L' };
-            write!(path, "{verb}{x:.1} {y:.1}").expect(INFALLIBLE);
+            append!(path, "{verb}{x:.1} {y:.1}");
             if is_sparse || run.len() == 1 {
                 markers.push_str(&marker(index, x, y));
             }
         }
     }
-    writeln!(
+    append_line!(
         out,
-        "<g class=\"s{}\"><path class=\"line\" stroke-dasharray=\"{}\" d=\"{path}\"/><path class=\"marker\" d=\"{markers}\"/></g>",
+        "<g class=\"s{}\"><path class=\"line\" stroke-dasharray=\"{}\" d=\"{path}\"/><path \
+         class=\"marker\" d=\"{markers}\"/></g>",
         index % COLOR_COUNT,
         dashes(index, style)
-    )
-    .expect(INFALLIBLE);
+    );
 }
 
 /// Returns the text baseline of a row of labels.
@@ -352,14 +332,13 @@ fn mark_baseline(row: usize) -> f64 {
 fn mark_lines(frame: &Frame, out: &mut String) {
     for mark in &frame.label_layout.marks {
         let top = mark_baseline(mark.row) - 8.0;
-        writeln!(
+        append_line!(
             out,
             "<path class=\"mark\" d=\"M{:.1} {top:.1}V{:.1}\"><title>{}</title></path>",
             mark.x,
             frame.bottom,
             escaped(&mark.label)
-        )
-        .expect(INFALLIBLE);
+        );
     }
 }
 
@@ -376,7 +355,7 @@ fn mark_list(label_layout: &LabelLayout, out: &mut String) {
     }
     out.push_str("<ol class=\"marks\">\n");
     for mark in &label_layout.marks {
-        writeln!(out, "<li>{}</li>", escaped(&mark.label)).expect(INFALLIBLE);
+        append_line!(out, "<li>{}</li>", escaped(&mark.label));
     }
     out.push_str("</ol>\n");
 }

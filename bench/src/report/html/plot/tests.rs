@@ -33,11 +33,8 @@ fn data_of(figure: &str) -> Value {
 
 #[test]
 fn line_goes_through_its_points() {
-    let figure = drawn(&plot(
-        vec![vec![(0.0, 0.0), (5.0, 10.0), (10.0, 5.0)]],
-        Scale::Linear,
-        Scale::Linear,
-    ));
+    let line = vec![(0.0, 0.0), (5.0, 10.0), (10.0, 5.0)];
+    let figure = drawn(&plot(vec![line], Scale::Linear, Scale::Linear));
     assert!(figure.contains("d=\"M40.0 330.0L383.0 30.0L726.0 180.0\""), "{figure}");
     assert!(figure.contains(">rate (req/s)</text>"));
     assert!(figure.contains(">time (s)</text>"));

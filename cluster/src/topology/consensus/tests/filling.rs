@@ -33,18 +33,16 @@ fn nearby_fills_are_reported_together() {
     let during = consensus.poll_timeout();
     consensus.handle(due.unwrap(), wall, report(count_max * 2..count_max * 2 + 1));
     assert_eq!(queued(&consensus).last(), Some(&&fill(count_max * 2..count_max * 2 + 1)));
-    assert_eq!(consensus.poll_timeout(), during, "it comes to that in its time");
+    assert_eq!(consensus.poll_timeout(), during, "the timer is unchanged");
 }
 
 /// Returns the second of two members that both backfill because the replication factor rises from
 /// one to two.
 fn second_of_two_that_fill() -> (Consensus, Topology) {
-    let one_copy = crate::topology::tests::topology(2, 1);
-    let filling = one_copy.after(&Change::Replicas(2, 0)).unwrap().unwrap();
+    let one_copy = topology(2, 1);
+    let filling = one_copy.with(&Change::Replicas(2, 0));
     let (mut consensus, _) = second_of_two();
-    let report = Response::Update(TopologyUpdate::Snapshot(Box::new(filling.clone())));
-    consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Response(member(1).address, report));
-    outputs(&mut consensus);
+    deliver(&mut consensus, 1, snapshot_of(&filling));
     (consensus, filling)
 }
 
@@ -55,15 +53,12 @@ fn backfill_delay_grows_with_backfilling_members() {
     let fillers = u32::try_from(filling.filler_count()).unwrap();
     assert!(fillers > 1);
     // In the next epoch, the other member is the batching voter.
-    let next = filling.after(&Change::Nothing).unwrap().unwrap();
-    let report = Response::Update(TopologyUpdate::Snapshot(Box::new(next)));
-    consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Response(member(1).address, report));
-    outputs(&mut consensus);
+    deliver(&mut consensus, 1, snapshot_of(&filling.with(&Change::Nothing)));
     let filled = Filled { first: 0, last: 0, since: 3 };
     consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Filled(vec![filled]));
     assert_eq!(consensus.poll_timeout(), Some(Instant::ZERO + BATCH_DELAY * fillers));
     let report = Request::Filled(vec![(member(2).id, filled)]);
-    assert_eq!(outputs(&mut consensus), [ConsensusOutput::PeerRequest(member(1).address, report)]);
+    assert_eq!(outputs(&mut consensus), [Output::PeerRequest(member(1).address, report)]);
     // The node's core repeats its report.
     consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Filled(vec![filled]));
     assert_eq!(outputs(&mut consensus), []);
@@ -81,14 +76,13 @@ fn epochs_of_filling(net: &mut Net) -> u64 {
         if topology.moving_count() == 0 {
             return topology.epoch - before;
         }
-        for it in &topology.members {
-            let is_target = |next: &[u16]| next.contains(&it.node);
-            let filled = moving(&topology).filter(|(_, next)| is_target(next));
-            net.handle(it.node, Input::Filled(filled.map(|(filled, _)| filled).collect()));
+        for node in topology.members.iter().map(|member| member.node) {
+            let ranges = moving(&topology).filter(|(_, next)| next.contains(&node));
+            net.handle(node, Input::Filled(ranges.map(|(range, _)| range).collect()));
         }
         net.run(Duration::from_secs(1));
     }
-    panic!("slots move for ever");
+    panic!("the migration does not complete");
 }
 
 #[test]
@@ -120,13 +114,7 @@ fn fill_during_an_attempt_is_another_request() {
     let slots = |slot| vec![Filled { first: slot, last: slot, since: filling.epoch }];
     let fill = |slot| Change::Fill(vec![(member(2).id, slots(slot)[0])]);
     consensus.handle(now, WallTime::EPOCH, Input::Filled(slots(first)));
-    let asked = next(&mut consensus, &mut now);
-    assert!(
-        asked.iter().any(|output| matches!(
-            output,
-            ConsensusOutput::PeerRequest(_, Request::Prepare { .. })
-        ))
-    );
+    assert!(next(&mut consensus, &mut now).iter().any(is_prepare));
     consensus.handle(now, WallTime::EPOCH, Input::Filled(slots(first + 1)));
     assert_eq!(queued(&consensus), [&fill(first), &fill(first + 1)]);
 }

@@ -1,19 +1,47 @@
+//! Tests of topology consensus, on a single state machine and on a simulated network.
+
 mod filling;
 mod net;
 mod requested;
 mod responses;
 
 use self::net::{Net, Packet};
-use super::*;
+use super::{ConsensusOutput as Output, *};
 use crate::model::Timestamp;
-use crate::topology::tests::member;
+use crate::topology::tests::{member, topology};
 
-fn outputs(consensus: &mut Consensus) -> Vec<ConsensusOutput> {
+const EMPTY: Survey = Survey { is_empty: true, latest: 0 };
+
+/// Starts a node without persisted state.
+fn new_node(config: Own) -> Consensus {
+    Consensus::new(config, None, 7, 1, Instant::ZERO).unwrap()
+}
+
+/// Handles an input at time zero and returns the outputs.
+fn step(consensus: &mut Consensus, input: Input) -> Vec<Output> {
+    consensus.handle(Instant::ZERO, WallTime::EPOCH, input);
+    outputs(consensus)
+}
+
+/// Like [`step`], for a response from the member `from`.
+fn deliver(consensus: &mut Consensus, from: u16, response: Response) -> Vec<Output> {
+    step(consensus, Input::Response(member(from).address, response))
+}
+
+fn snapshot_of(topology: &Topology) -> Response {
+    Response::Update(TopologyUpdate::snapshot(topology))
+}
+
+fn is_prepare(output: &Output) -> bool {
+    matches!(output, Output::PeerRequest(_, Request::Prepare { .. }))
+}
+
+fn outputs(consensus: &mut Consensus) -> Vec<Output> {
     std::iter::from_fn(|| consensus.poll_output()).collect()
 }
 
 /// Fires the next timeout and returns the outputs.
-fn next(consensus: &mut Consensus, now: &mut Instant) -> Vec<ConsensusOutput> {
+fn next(consensus: &mut Consensus, now: &mut Instant) -> Vec<Output> {
     *now = consensus.poll_timeout().expect("something is due").max(*now);
     consensus.handle(*now, WallTime::EPOCH, Input::Timeout);
     outputs(consensus)
@@ -28,12 +56,8 @@ fn after(base: &Topology, change: &Change) -> Result<Option<(Change, Topology)>,
 
 /// Returns a prepare request for the epoch after `base`.
 fn prepare(base: &Topology, ballot: Ballot) -> Request {
-    Request::Prepare {
-        update: TopologyUpdate::Nothing,
-        base: Stamp::of(base),
-        ballot,
-        is_barrier: true,
-    }
+    let update = TopologyUpdate::Nothing;
+    Request::Prepare { update, base: Stamp::of(base), ballot, is_barrier: true }
 }
 
 fn accept(base: &Topology, ballot: Ballot, change: Change) -> Request {
@@ -48,12 +72,11 @@ fn join(number: u16) -> Request {
 
 #[test]
 fn newer_topology_is_requested_until_it_arrives() {
-    let own = net::own(1);
-    let mut consensus = Consensus::new(own, None, 7, 1, Instant::ZERO).unwrap();
+    let mut consensus = new_node(net::own(1));
     outputs(&mut consensus);
     let (other, wall) = (member(2).address, WallTime::from_millis(1_000_000));
     let known = Stamp::of(consensus.current().unwrap());
-    let ask = ConsensusOutput::PeerRequest(other, Request::Fetch(known));
+    let ask = Output::PeerRequest(other, Request::Fetch(known));
     consensus.handle(Instant::ZERO, wall, Input::Heard(other, Epoch(2)));
     assert_eq!(outputs(&mut consensus), std::slice::from_ref(&ask));
     for _ in 0..3 {
@@ -61,19 +84,18 @@ fn newer_topology_is_requested_until_it_arrives() {
         consensus.handle(due, wall, Input::Timeout);
         assert_eq!(outputs(&mut consensus), std::slice::from_ref(&ask), "no answer has come");
     }
-    let newer = consensus.current().unwrap().after(&Change::Join(member(2))).unwrap().unwrap();
+    let newer = consensus.current().unwrap().with(&Change::Join(member(2)));
     let (changes, latest) = (vec![Change::Join(member(2))], Stamp::of(&newer));
     let response = Response::Update(TopologyUpdate::Changes { base: known, changes, latest });
     let due = consensus.poll_timeout().unwrap();
     consensus.handle(due, wall, Input::Response(other, response));
-    assert!(outputs(&mut consensus).contains(&ConsensusOutput::Install(newer)));
+    assert!(outputs(&mut consensus).contains(&Output::Install(newer)));
     assert_eq!(consensus.poll_timeout(), None);
 }
 
 #[test]
 fn endless_prepares_cost_a_bounded_amount() {
-    let own = net::own(1);
-    let mut consensus = Consensus::new(own, None, 7, 1, Instant::ZERO).unwrap();
+    let mut consensus = new_node(net::own(1));
     outputs(&mut consensus);
     let base = consensus.current().unwrap().clone();
     let wall = WallTime::from_millis(1_000_000);
@@ -84,8 +106,8 @@ fn endless_prepares_cost_a_bounded_amount() {
         consensus.handle(Instant::ZERO, wall, Input::Request(ReplyTo(number), prepare));
         for output in outputs(&mut consensus) {
             match output {
-                ConsensusOutput::Survey(reply_to) => surveyed.push(reply_to),
-                ConsensusOutput::Response(reply_to, Response::Nack(_)) => refused.push(reply_to),
+                Output::Survey(reply_to) => surveyed.push(reply_to),
+                Output::Response(reply_to, Response::Nack(_)) => refused.push(reply_to),
                 other => panic!("{other:?}"),
             }
         }
@@ -94,12 +116,8 @@ fn endless_prepares_cost_a_bounded_amount() {
     // The most recent requests are still waiting for surveys. The rejected ones get no second
     // reply.
     for reply_to in surveyed {
-        consensus.handle(
-            Instant::ZERO,
-            wall,
-            Input::Surveyed(reply_to, Survey { is_empty: true, latest: 0 }),
-        );
-        let is_response = |it: &ConsensusOutput| matches!(it, ConsensusOutput::Response(of, _) if *of == reply_to);
+        consensus.handle(Instant::ZERO, wall, Input::Surveyed(reply_to, EMPTY));
+        let is_response = |it: &Output| matches!(it, Output::Response(to, _) if *to == reply_to);
         let answers = outputs(&mut consensus).iter().filter(|it| is_response(it)).count();
         assert_eq!(answers, usize::from(!refused.contains(&reply_to)));
     }
@@ -108,9 +126,9 @@ fn endless_prepares_cost_a_bounded_amount() {
 /// The member asks its seeds first, because one of them may have a newer topology.
 #[test]
 fn lone_moved_member_agrees_on_its_address() {
-    let mut before = Consensus::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
+    let mut before = new_node(net::own(1));
     let durable = outputs(&mut before).into_iter().find_map(|it| match it {
-        ConsensusOutput::Persist(bytes) => Some(bytes),
+        Output::Persist(bytes) => Some(bytes),
         _ => None,
     });
     let (mut own, joiner) = (net::own(1), net::own(1).member.address);
@@ -119,9 +137,9 @@ fn lone_moved_member_agrees_on_its_address() {
     let here = own.member.address;
     let mut moved = Consensus::new(own, durable.as_deref(), 7, 2, Instant::ZERO).unwrap();
     let mut now = Instant::ZERO;
-    let asked: Vec<ConsensusOutput> = (0..2).flat_map(|_| next(&mut moved, &mut now)).collect();
+    let asked: Vec<Output> = (0..2).flat_map(|_| next(&mut moved, &mut now)).collect();
     let asked = asked.iter().filter_map(|it| match it {
-        ConsensusOutput::PeerRequest(to, Request::Join { .. }) => Some(*to),
+        Output::PeerRequest(to, Request::Join { .. }) => Some(*to),
         _ => None,
     });
     assert_eq!(asked.collect::<Vec<_>>(), [joiner, here]);
@@ -129,14 +147,10 @@ fn lone_moved_member_agrees_on_its_address() {
 
 /// Returns the second of two members and their topology.
 fn second_of_two() -> (Consensus, Topology) {
-    let mut consensus = Consensus::new(net::own(2), None, 7, 1, Instant::ZERO).unwrap();
-    let base = crate::topology::tests::topology(2, 3);
-    let chosen = Input::Request(
-        ReplyTo(1),
-        Request::Learn(TopologyUpdate::Snapshot(Box::new(base.clone()))),
-    );
-    consensus.handle(Instant::ZERO, WallTime::EPOCH, chosen);
-    outputs(&mut consensus);
+    let mut consensus = new_node(net::own(2));
+    let base = topology(2, 3);
+    let learn = Request::Learn(TopologyUpdate::snapshot(&base));
+    step(&mut consensus, Input::Request(ReplyTo(1), learn));
     (consensus, base)
 }
 
@@ -160,22 +174,21 @@ fn finishing_an_accepted_change_does_not_spin() {
     let (mut consensus, base) = second_of_two();
     let (wall, mut now) = (WallTime::EPOCH, Instant::ZERO);
     consensus.handle(now, wall, Input::Request(ReplyTo(2), prepare(&base, EARLY)));
-    consensus.handle(now, wall, Input::Surveyed(ReplyTo(2), Survey { is_empty: true, latest: 0 }));
+    consensus.handle(now, wall, Input::Surveyed(ReplyTo(2), EMPTY));
     consensus.handle(now, wall, Input::Request(ReplyTo(3), accept(&base, EARLY, REMOVAL)));
     let accepted = outputs(&mut consensus);
-    let [.., ConsensusOutput::Persist(durable), ConsensusOutput::Response(ReplyTo(3), response)] =
-        &accepted[..]
+    let [.., Output::Persist(durable), Output::Response(ReplyTo(3), response)] = &accepted[..]
     else {
         panic!("{accepted:?}");
     };
     assert_eq!(response, &accepted_by(2, EARLY));
     let started = Consensus::new(net::own(2), Some(durable), 7, 1, now).unwrap();
-    assert!(started.is_frozen(), "what it accepted may be decided");
+    assert!(started.is_frozen(), "the accepted flush may be chosen");
     let end = now + FREEZE_TIME * 20;
     while now < end {
         let before = now;
         next(&mut consensus, &mut now);
-        assert!(now > before, "what was due then is due still");
+        assert!(now > before, "a timeout stays due after it was handled");
         assert!(consensus.is_frozen(), "it may be decided");
     }
 }
@@ -186,18 +199,18 @@ fn survey_expires_with_its_freeze() {
     let (mut consensus, base) = second_of_two();
     let (wall, mut now) = (WallTime::EPOCH, Instant::ZERO);
     consensus.handle(now, wall, Input::Request(ReplyTo(2), prepare(&base, EARLY)));
-    assert_eq!(outputs(&mut consensus), [ConsensusOutput::Survey(ReplyTo(2))]);
+    assert_eq!(outputs(&mut consensus), [Output::Survey(ReplyTo(2))]);
     assert!(consensus.is_frozen());
     now = now + FREEZE_TIME;
     consensus.handle(now, wall, Input::Timeout);
-    let refused = ConsensusOutput::Response(ReplyTo(2), Response::Nack(Ballot::default()));
-    assert_eq!(outputs(&mut consensus), [ConsensusOutput::Thaw, refused]);
+    let refused = Output::Response(ReplyTo(2), Response::Nack(Ballot::default()));
+    assert_eq!(outputs(&mut consensus), [Output::Thaw, refused]);
     consensus.handle(now, wall, Input::Request(ReplyTo(3), prepare(&base, LATE)));
-    assert_eq!(outputs(&mut consensus), [ConsensusOutput::Survey(ReplyTo(3))]);
-    consensus.handle(now, wall, Input::Surveyed(ReplyTo(2), Survey { is_empty: true, latest: 0 }));
+    assert_eq!(outputs(&mut consensus), [Output::Survey(ReplyTo(3))]);
+    consensus.handle(now, wall, Input::Surveyed(ReplyTo(2), EMPTY));
     assert_eq!(outputs(&mut consensus), [], "it was answered");
     consensus.handle(now, wall, Input::Request(ReplyTo(4), accept(&base, EARLY, REMOVAL)));
-    let refused = ConsensusOutput::Response(ReplyTo(4), Response::Nack(Ballot::default()));
+    let refused = Output::Response(ReplyTo(4), Response::Nack(Ballot::default()));
     assert_eq!(outputs(&mut consensus), [refused]);
 }
 
@@ -215,11 +228,7 @@ fn joining_node_with_keys_is_refused_harmlessly() {
         assert!((1..=3).all(|number| !net.node(number).is_frozen()));
     }
     assert!(net.rejected.contains(&(joiner, Refusal::HoldsOwnData)));
-    assert_eq!(
-        net.node(4).current(),
-        None,
-        "it takes in nothing of a cluster that it is not part of"
-    );
+    assert_eq!(net.node(4).current(), None, "a refused node installs no topology");
     assert_eq!(net.node(1).current().map(|it| it.epoch), Some(3));
     // The same node is admitted when it is empty.
     net.full.clear();
@@ -232,60 +241,46 @@ fn joining_node_with_keys_is_refused_harmlessly() {
 /// hold when the accept request arrives.
 #[test]
 fn joining_node_accepts_admission_only_while_empty() {
-    let base = crate::topology::tests::topology(2, 3);
+    let base = topology(2, 3);
     for is_empty in [true, false] {
-        let mut consensus = Consensus::new(net::own(3), None, 7, 1, Instant::ZERO).unwrap();
+        let mut consensus = new_node(net::own(3));
         let (wall, now) = (WallTime::EPOCH, Instant::ZERO);
         consensus.handle(now, wall, Input::Timeout);
-        assert_eq!(outputs(&mut consensus), [ConsensusOutput::Survey(ReplyTo::OWN_SURVEY)]);
-        consensus.handle(
-            now,
-            wall,
-            Input::Surveyed(ReplyTo::OWN_SURVEY, Survey { is_empty, latest: 0 }),
-        );
+        assert_eq!(outputs(&mut consensus), [Output::Survey(ReplyTo::OWN_SURVEY)]);
+        let survey = Survey { is_empty, latest: 0 };
+        consensus.handle(now, wall, Input::Surveyed(ReplyTo::OWN_SURVEY, survey));
         let join =
             Request::Join { member: member(3), cluster: 0, is_empty, replaces: String::new() };
-        assert_eq!(
-            outputs(&mut consensus),
-            [ConsensusOutput::PeerRequest(member(1).address, join)]
-        );
+        assert_eq!(outputs(&mut consensus), [Output::PeerRequest(member(1).address, join)]);
         let accept = Request::Accept {
-            update: TopologyUpdate::Snapshot(Box::new(base.clone())),
+            update: TopologyUpdate::snapshot(&base),
             base: Stamp::of(&base),
             ballot: EARLY,
             change: Change::Join(member(3)),
         };
         consensus.handle(now, wall, Input::Request(ReplyTo(1), accept));
-        let accepted = ConsensusOutput::Response(ReplyTo(1), accepted_by(3, EARLY));
+        let accepted = Output::Response(ReplyTo(1), accepted_by(3, EARLY));
         assert_eq!(outputs(&mut consensus).contains(&accepted), is_empty);
-        assert_eq!(consensus.current().is_some(), is_empty, "what it is no part of is not its own");
+        assert_eq!(consensus.current().is_some(), is_empty, "only an empty node installs it");
     }
 }
 
 /// Returns a node that may be the first of its cluster.
 fn listening_node() -> (Consensus, WallTime) {
     let own = Own { forming: Forming::AfterListening, ..net::own(1) };
-    let consensus = Consensus::new(own, None, 7, 1, Instant::ZERO).unwrap();
+    let consensus = new_node(own);
     assert_eq!((consensus.current(), consensus.is_listening()), (None, true));
     (consensus, WallTime::EPOCH)
 }
 
 /// Runs until `to`. Returns all outputs and the time at which the node first had a topology.
-fn run(
-    consensus: &mut Consensus,
-    from: Instant,
-    to: Instant,
-) -> (Vec<ConsensusOutput>, Option<Instant>) {
+fn run(consensus: &mut Consensus, from: Instant, to: Instant) -> (Vec<Output>, Option<Instant>) {
     let (mut now, mut seen, mut had_at) = (from, Vec::new(), None);
     loop {
         consensus.handle(now, WallTime::EPOCH, Input::Timeout);
         while let Some(output) = consensus.poll_output() {
-            if let ConsensusOutput::Survey(reply_to) = output {
-                consensus.handle(
-                    now,
-                    WallTime::EPOCH,
-                    Input::Surveyed(reply_to, Survey { is_empty: true, latest: 0 }),
-                );
+            if let Output::Survey(reply_to) = output {
+                consensus.handle(now, WallTime::EPOCH, Input::Surveyed(reply_to, EMPTY));
             }
             seen.push(output);
         }
@@ -303,14 +298,9 @@ fn first_node_listens_before_forming_a_cluster() {
     let (mut consensus, _) = listening_node();
     let start = Instant::ZERO + Duration::from_secs(3);
     let (seen, formed_at) = run(&mut consensus, start, start + Duration::from_secs(10));
-    assert_eq!(formed_at, Some(start + LISTEN_TIME), "from when it runs");
+    assert_eq!(formed_at, Some(start + LISTEN_TIME), "counted from the first timeout");
     let first = Topology::first(7, [7; 16], 3, member(1));
-    let [
-        ConsensusOutput::Survey(_),
-        ConsensusOutput::Persist(_),
-        ConsensusOutput::Install(installed),
-    ] = &seen[..]
-    else {
+    let [Output::Survey(_), Output::Persist(_), Output::Install(installed)] = &seen[..] else {
         panic!("{seen:?}");
     };
     assert_eq!(*installed, first);
@@ -320,7 +310,7 @@ fn first_node_listens_before_forming_a_cluster() {
 #[test]
 fn cluster_takes_its_first_nodes_settings() {
     let own = Own { copies_min: 2, ..net::own(1) };
-    let consensus = Consensus::new(own, None, 7, 1, Instant::ZERO).unwrap();
+    let consensus = new_node(own);
     let first = Topology { copies_min: 2, ..Topology::first(7, [7; 16], 3, member(1)) };
     assert_eq!(consensus.current(), Some(&first));
     assert_eq!(persisted_token_secret(&durable_state_of(&first)), Some([7; 16]));
@@ -329,13 +319,11 @@ fn cluster_takes_its_first_nodes_settings() {
 /// A node configured to bootstrap does so immediately, and a joining node never does.
 #[test]
 fn only_configured_node_bootstraps_immediately() {
-    let consensus = Consensus::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
+    let consensus = new_node(net::own(1));
     assert_eq!(consensus.current().map(|it| it.epoch), Some(1));
-    let mut consensus = Consensus::new(net::own(2), None, 7, 1, Instant::ZERO).unwrap();
-    assert_eq!(
-        run(&mut consensus, Instant::ZERO, Instant::ZERO + Duration::from_secs(3_600)).1,
-        None
-    );
+    let mut consensus = new_node(net::own(2));
+    let end = Instant::ZERO + Duration::from_secs(3_600);
+    assert_eq!(run(&mut consensus, Instant::ZERO, end).1, None);
 }
 
 /// The node lost its directory and was restarted with the same command. The other members still
@@ -348,10 +336,10 @@ fn live_cluster_is_joined_instead_of_formed() {
     assert_eq!(had_at, None);
     let (other, lost) = (member(2).address, Member { id: 99, ..member(1) });
     consensus.handle(now, wall, Input::Heard(other, Epoch(2)));
-    let received = ConsensusOutput::Rejected(other, Refusal::ClusterLives);
+    let received = Output::Rejected(other, Refusal::ClusterLives);
     assert_eq!(
         outputs(&mut consensus),
-        [received.clone(), ConsensusOutput::PeerRequest(other, Request::Fetch(Stamp::NONE))]
+        [received.clone(), Output::PeerRequest(other, Request::Fetch(Stamp::NONE))]
     );
     let end = now + Duration::from_secs(3_600);
     let (seen, had_at) = run(&mut consensus, now, end);
@@ -359,15 +347,15 @@ fn live_cluster_is_joined_instead_of_formed() {
     assert!(!seen.contains(&received), "it is reported once");
     // The node asks to join the cluster in which a member has its address.
     let topology = Topology::first(5, [5; 16], 3, lost);
-    let topology = topology.after(&Change::Join(member(2))).unwrap().unwrap();
-    let response = Response::Update(TopologyUpdate::Snapshot(Box::new(topology.clone())));
+    let topology = topology.with(&Change::Join(member(2)));
+    let response = snapshot_of(&topology);
     consensus.handle(end, wall, Input::Response(other, response));
     assert_eq!(consensus.current(), Some(&topology));
     outputs(&mut consensus);
     let (seen, _) = run(&mut consensus, end + REQUEST_INTERVAL, end + REQUEST_INTERVAL * 2);
     let join =
         Request::Join { member: member(1), cluster: 5, is_empty: true, replaces: String::new() };
-    assert!(seen.contains(&ConsensusOutput::PeerRequest(other, join)), "{seen:?}");
+    assert!(seen.contains(&Output::PeerRequest(other, join)), "{seen:?}");
 }
 
 #[test]
@@ -392,37 +380,25 @@ fn other_joining_nodes_do_not_prevent_bootstrap() {
     for response in [Response::Update(TopologyUpdate::Nothing), Response::Lagging(Stamp::NONE)] {
         consensus.handle(Instant::ZERO, wall, Input::Response(member(2).address, response));
     }
-    assert_eq!(
-        run(&mut consensus, Instant::ZERO, Instant::ZERO + LISTEN_TIME * 2).1,
-        Some(Instant::ZERO + LISTEN_TIME)
-    );
+    let (_, had_at) = run(&mut consensus, Instant::ZERO, Instant::ZERO + LISTEN_TIME * 2);
+    assert_eq!(had_at, Some(Instant::ZERO + LISTEN_TIME));
 }
 
 /// A non-member replies with the topology, which lists the members.
 #[test]
 fn nonmember_redirects_joining_node_to_members() {
-    let mut consensus = Consensus::new(net::own(3), None, 7, 1, Instant::ZERO).unwrap();
-    let wall = WallTime::EPOCH;
+    let mut consensus = new_node(net::own(3));
     run(&mut consensus, Instant::ZERO, Instant::ZERO + REQUEST_INTERVAL);
-    let topology = crate::topology::tests::topology(2, 3);
-    let known = Input::Response(
-        member(1).address,
-        Response::Update(TopologyUpdate::Snapshot(Box::new(topology.clone()))),
-    );
-    consensus.handle(Instant::ZERO, wall, known);
-    outputs(&mut consensus);
-    consensus.handle(Instant::ZERO, wall, Input::Request(ReplyTo(1), join(4)));
-    let received = ConsensusOutput::Response(
-        ReplyTo(1),
-        Response::Update(TopologyUpdate::Snapshot(Box::new(topology))),
-    );
-    assert!(outputs(&mut consensus).contains(&received));
+    let snapshot = snapshot_of(&topology(2, 3));
+    deliver(&mut consensus, 1, snapshot.clone());
+    let sent = step(&mut consensus, Input::Request(ReplyTo(1), join(4)));
+    assert!(sent.contains(&Output::Response(ReplyTo(1), snapshot)));
 }
 
 /// A ballot at the integer limit would overflow in the proposer and block all votes forever.
 #[test]
 fn exhausted_ballot_is_malformed() {
-    let base = crate::topology::tests::topology(2, 3);
+    let base = topology(2, 3);
     let highest_valid = Ballot { timestamp: Ballot::TIMESTAMP_MAX, proposer: 9 };
     for (ballot, is_valid) in
         [(highest_valid, true), (Ballot { timestamp: u64::MAX, proposer: 0 }, false)]
@@ -431,18 +407,15 @@ fn exhausted_ballot_is_malformed() {
         assert_eq!(Response::decode(&Response::Nack(ballot).encode()).is_ok(), is_valid);
     }
     let last = Topology { epoch: u64::MAX, ..base };
-    assert!(
-        Request::decode(&Request::Learn(TopologyUpdate::Snapshot(Box::new(last))).encode())
-            .is_err()
-    );
+    assert!(Request::decode(&Request::Learn(TopologyUpdate::snapshot(&last)).encode()).is_err());
 
     // Once the maximum ballot has been used, a node reports that no change can be chosen.
-    let mut consensus = Consensus::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
+    let mut consensus = new_node(net::own(1));
     outputs(&mut consensus);
     let (wall, refused) = (WallTime::EPOCH, Response::Nack(highest_valid));
     consensus.handle(Instant::ZERO, wall, Input::Response(member(2).address, refused));
     consensus.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Clear(1, 1)));
-    let done = ConsensusOutput::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
+    let done = Output::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
     assert_eq!(outputs(&mut consensus), [done]);
 }
 
@@ -454,8 +427,8 @@ fn votes_need_the_current_base() {
     let requests = [prepare(&forged, EARLY), accept(&forged, EARLY, REMOVAL)];
     for (reply_to, request) in (10..).map(ReplyTo).zip(requests) {
         consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(reply_to, request));
-        let current = Response::Update(TopologyUpdate::Snapshot(Box::new(base.clone())));
-        assert_eq!(outputs(&mut consensus), [ConsensusOutput::Response(reply_to, current)]);
+        let current = snapshot_of(&base);
+        assert_eq!(outputs(&mut consensus), [Output::Response(reply_to, current)]);
     }
 }
 
@@ -465,21 +438,18 @@ fn lagging_voter_catches_up_within_the_attempt() {
     let (mut consensus, base) = second_of_two();
     let wall = WallTime::EPOCH;
     let join = Change::Join(member(3));
-    let next = base.after(&join).unwrap().unwrap();
+    let next = base.with(&join);
     let early = Input::Request(ReplyTo(2), prepare(&next, EARLY));
     consensus.handle(Instant::ZERO, wall, early);
     let lagging = Response::Lagging(Stamp::of(&base));
-    assert_eq!(outputs(&mut consensus), [ConsensusOutput::Response(ReplyTo(2), lagging)]);
+    assert_eq!(outputs(&mut consensus), [Output::Response(ReplyTo(2), lagging)]);
     let (changes, latest) = (vec![join], Stamp::of(&next));
     let update = TopologyUpdate::Changes { base: Stamp::of(&base), changes, latest };
     let again = Request::Prepare { update, base: latest, ballot: EARLY, is_barrier: false };
     consensus.handle(Instant::ZERO, wall, Input::Request(ReplyTo(3), again));
     assert_eq!(consensus.current(), Some(&next));
     let promised = promised_by(2, EARLY);
-    assert_eq!(
-        outputs(&mut consensus).last(),
-        Some(&ConsensusOutput::Response(ReplyTo(3), promised))
-    );
+    assert_eq!(outputs(&mut consensus).last(), Some(&Output::Response(ReplyTo(3), promised)));
 }
 
 /// The proposer sends missing changes once, so a node that cannot apply them causes no further
@@ -513,10 +483,7 @@ fn mismatched_changes_fetch_the_whole_topology() {
         TopologyUpdate::Changes { base: Stamp::of(&base), changes: vec![Change::Nothing], latest };
     let received = Input::Response(from, Response::Update(update));
     consensus.handle(Instant::ZERO, wall, received.clone());
-    assert_eq!(
-        outputs(&mut consensus),
-        [ConsensusOutput::PeerRequest(from, Request::Fetch(Stamp::NONE))]
-    );
+    assert_eq!(outputs(&mut consensus), [Output::PeerRequest(from, Request::Fetch(Stamp::NONE))]);
     consensus.handle(Instant::ZERO, wall, received);
     assert_eq!(outputs(&mut consensus), [], "once");
     assert_eq!(consensus.current(), Some(&base));
@@ -528,18 +495,18 @@ fn mismatched_changes_fetch_the_whole_topology() {
 fn stale_join_readmits_no_departed_member() {
     let mut net = Net::of(3);
     let (fourth, reply_to) = (member(4), ReplyTo(u64::MAX - 1));
-    let replaces = String::new();
-    let join = Request::Join { member: fourth.clone(), cluster: 0, is_empty: true, replaces };
+    let join = join(4);
     let mut base = net.node(2).current().unwrap().clone();
     let first = Stamp::of(&base);
     let consensus = net.nodes.get_mut(&member(2).address).unwrap();
     consensus.handle(net.now, WallTime::EPOCH, Input::Request(reply_to, join));
     outputs(consensus);
-    let changes = vec![Change::Join(fourth.clone()), Change::Leave(fourth.id, true)];
+    let changes =
+        vec![Change::Join(fourth.clone()), Change::Leave { id: fourth.id, is_forced: true }];
     for change in &changes {
-        base = base.after(change).unwrap().unwrap();
+        base = base.with(change);
     }
-    assert_eq!(base.members.len(), 3, "it kept nothing yet");
+    assert_eq!(base.members.len(), 3, "the node held no replicas");
     let update = TopologyUpdate::Changes { base: first, changes, latest: Stamp::of(&base) };
     for number in 1..=3 {
         let received =
@@ -576,7 +543,7 @@ fn repeated_report_is_queued_once() {
         net.handle(2, Input::Settled(round + 1, Timestamp(6)));
     }
     // The report of a recovering member does not count.
-    assert_eq!(queued(net.node(2)), [&Change::Recovered(id, 77)]);
+    assert_eq!(queued(net.node(2)), [&Change::Recovered { id, store: 77 }]);
     net.cut.clear();
     net.run(Duration::from_secs(3));
     assert_eq!(net.node(1).current().unwrap().recovering, [0; 0]);
@@ -587,22 +554,22 @@ fn repeated_report_is_queued_once() {
     for _ in 0..2 {
         net.handle(2, Input::Settled(round, Timestamp(7)));
     }
-    let settled = Change::Settled(id, round, 7);
+    let settled = Change::Settled { id, round, floor: 7 };
     assert_eq!(queued(net.node(2)), [&settled]);
     net.cut.clear();
     net.run(Duration::from_secs(3));
     let known = net.node(1).current().unwrap().clone();
     assert_eq!((known.after(&settled), queued(net.node(2)).len()), (Ok(None), 0));
     net.handle(2, Input::Settled(round, Timestamp(7)));
-    assert_eq!(queued(net.node(2)).len(), 0, "all know");
+    assert_eq!(queued(net.node(2)).len(), 0, "the report is already recorded");
 }
 
 /// A replacement inherits its predecessor's ring positions.
 #[test]
 fn replacement_follows_the_topology() {
-    let base = crate::topology::tests::topology(2, 3);
+    let base = topology(2, 3);
     let replaces = Change::Replace(member(3), member(2).id);
-    let topology = base.after(&replaces).unwrap().unwrap();
+    let topology = base.with(&replaces);
     assert_ne!(topology.member(member(3).id()).map(|it| it.place), Some(member(3).place));
     let durable = durable_state_of(&topology);
     let consensus = Consensus::new(net::own(3), Some(&durable), 7, 1, Instant::ZERO).unwrap();
@@ -612,31 +579,28 @@ fn replacement_follows_the_topology() {
 /// The node has learned of the cluster without asking to join it.
 #[test]
 fn joining_node_with_keys_reports_refusal() {
-    let mut consensus = Consensus::new(net::own(3), None, 7, 1, Instant::ZERO).unwrap();
+    let mut consensus = new_node(net::own(3));
     let (from, wall) = (member(1).address, WallTime::EPOCH);
     let full = Survey { is_empty: false, latest: 0 };
     consensus.handle(Instant::ZERO, wall, Input::Surveyed(ReplyTo::OWN_SURVEY, full));
     consensus.handle(Instant::ZERO, wall, Input::Heard(from, Epoch(2)));
     outputs(&mut consensus);
-    let snapshot = TopologyUpdate::Snapshot(Box::new(crate::topology::tests::topology(2, 3)));
+    let snapshot = TopologyUpdate::Snapshot(Box::new(topology(2, 3)));
     consensus.handle(Instant::ZERO, wall, Input::Response(from, Response::Update(snapshot)));
-    let received = ConsensusOutput::Rejected(from, Refusal::HoldsOwnData);
+    let received = Output::Rejected(from, Refusal::HoldsOwnData);
     assert!(outputs(&mut consensus).contains(&received));
-    assert_eq!((consensus.current(), consensus.heard), (None, None));
+    assert!(consensus.current().is_none() && consensus.heard.is_none());
 }
 
 /// Returns the first `count` requests that the node sends while it gets no replies.
 fn asked(consensus: &mut Consensus, count: usize) -> Vec<(SocketAddr, Request)> {
     let (mut asked, mut now) = (Vec::new(), Instant::ZERO);
     while asked.len() < count {
-        now = consensus.poll_timeout().expect("it keeps retrying").max(now);
-        consensus.handle(now, WallTime::EPOCH, Input::Timeout);
-        for output in outputs(consensus) {
+        for output in next(consensus, &mut now) {
             match output {
-                ConsensusOutput::PeerRequest(to, request) => asked.push((to, request)),
-                ConsensusOutput::Survey(reply_to) => {
-                    let empty = Survey { is_empty: true, latest: 0 };
-                    consensus.handle(now, WallTime::EPOCH, Input::Surveyed(reply_to, empty));
+                Output::PeerRequest(to, request) => asked.push((to, request)),
+                Output::Survey(reply_to) => {
+                    consensus.handle(now, WallTime::EPOCH, Input::Surveyed(reply_to, EMPTY));
                 }
                 _ => {}
             }
@@ -650,18 +614,16 @@ fn asked(consensus: &mut Consensus, count: usize) -> Vec<(SocketAddr, Request)> 
 fn seeds_and_members_are_contacted_round_robin() {
     let seeds: Vec<SocketAddr> = (1..=3).map(|number| member(number).address).collect();
     let own = Own { seeds: seeds.clone(), ..net::own(9) };
-    let mut joiner = Consensus::new(own, None, 7, 1, Instant::ZERO).unwrap();
+    let mut joiner = new_node(own);
     let order = |asked: Vec<(SocketAddr, Request)>| -> Vec<SocketAddr> {
         asked.into_iter().map(|(to, _)| to).collect()
     };
     assert_eq!(order(asked(&mut joiner, 6)), [&seeds[..], &seeds[..]].concat());
 
-    let durable = durable_state_of(&crate::topology::tests::topology(3, 3));
+    let durable = durable_state_of(&topology(3, 3));
     let mut third = Consensus::new(net::own(3), Some(&durable), 7, 1, Instant::ZERO).unwrap();
     outputs(&mut third);
-    let heard = Input::Heard(seeds[0], Epoch(9));
-    third.handle(Instant::ZERO, WallTime::EPOCH, heard);
-    outputs(&mut third);
+    step(&mut third, Input::Heard(seeds[0], Epoch(9)));
     let order = order(asked(&mut third, 6));
     assert!(order.contains(&seeds[0]) && order.contains(&seeds[1]), "{order:?}");
 }
@@ -684,14 +646,13 @@ fn join_rejects_nonempty_node_and_queues_once() {
         let replaces = String::new();
         let join = Request::Join { member: member(3), cluster, is_empty, replaces };
         consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(ReplyTo(1), join));
-        let is_response = |it: &ConsensusOutput| matches!(it, ConsensusOutput::Response(..));
+        let is_response = |it: &Output| matches!(it, Output::Response(..));
         let response = outputs(&mut consensus).into_iter().find(is_response);
         (response, consensus.requested.len())
     };
-    let rejected =
-        |refusal| Some(ConsensusOutput::Response(ReplyTo(1), Response::Rejected(refusal)));
+    let rejected = |refusal| Some(Output::Response(ReplyTo(1), Response::Rejected(refusal)));
     assert_eq!(ask(0, false), (rejected(Refusal::HoldsOwnData), 0));
     assert_eq!(ask(base.cluster, false), (rejected(Refusal::WasRemoved), 0));
-    let pending = || Some(ConsensusOutput::Response(ReplyTo(1), Response::Pending));
+    let pending = || Some(Output::Response(ReplyTo(1), Response::Pending));
     assert_eq!((ask(0, true), ask(0, true)), ((pending(), 1), (pending(), 1)));
 }

@@ -1,7 +1,5 @@
 //! Consensus state machines on a simulated network that tests can partition.
 
-use std::collections::BTreeMap;
-
 use super::*;
 
 /// A message in flight: a request with its reply address, or a reply.
@@ -20,6 +18,7 @@ pub(super) struct Sent {
 }
 
 /// A cluster of nodes 1 to n. The first has bootstrapped it, and the others have joined.
+#[derive(Default)]
 pub(super) struct Net {
     pub(super) nodes: BTreeMap<SocketAddr, Consensus>,
     pub(super) packets: VecDeque<Sent>,
@@ -61,20 +60,7 @@ pub(super) fn own(number: u16) -> Own {
 
 impl Net {
     pub(super) fn of(count: u16) -> Self {
-        let mut net = Self {
-            nodes: BTreeMap::new(),
-            packets: VecDeque::new(),
-            done: Vec::new(),
-            rejected: Vec::new(),
-            left: Vec::new(),
-            full: Vec::new(),
-            surveys: None,
-            latest: 0,
-            cut: Vec::new(),
-            now: Instant::ZERO,
-            requesters: BTreeMap::new(),
-            request_count: 0,
-        };
+        let mut net = Self::default();
         for number in 1..=count {
             net.start(number);
             net.run(Duration::from_secs(1));
@@ -113,31 +99,26 @@ impl Net {
     fn drain(&mut self, at: SocketAddr) {
         while let Some(output) = self.nodes.get_mut(&at).unwrap().poll_output() {
             match output {
-                ConsensusOutput::PeerRequest(to, request) => {
+                Output::PeerRequest(to, request) => {
                     self.request_count += 1;
                     let reply_to = ReplyTo(self.request_count);
                     self.requesters.insert(reply_to, at);
                     let packet = Packet::Request(reply_to, request);
                     self.packets.push_back(Sent { from: at, to, packet });
                 }
-                ConsensusOutput::Response(reply_to, response) => {
-                    let to = self.requesters.remove(&reply_to).expect("a request has one answer");
-                    self.packets.push_back(Sent {
-                        from: at,
-                        to,
-                        packet: Packet::Response(response),
-                    });
+                Output::Response(reply_to, response) => {
+                    let to = self.requesters.remove(&reply_to).expect("a request has one response");
+                    let packet = Packet::Response(response);
+                    self.packets.push_back(Sent { from: at, to, packet });
                 }
-                ConsensusOutput::Survey(reply_to) => match &mut self.surveys {
+                Output::Survey(reply_to) => match &mut self.surveys {
                     Some(surveys) => surveys.push((at, reply_to)),
                     None => self.survey(at, reply_to),
                 },
-                ConsensusOutput::Done(tag, result) => self.done.push((tag, result)),
-                ConsensusOutput::Rejected(_, refusal) => self.rejected.push((at, refusal)),
-                ConsensusOutput::Left => self.left.push(at),
-                ConsensusOutput::Persist(_)
-                | ConsensusOutput::Thaw
-                | ConsensusOutput::Install(_) => {}
+                Output::Done(tag, result) => self.done.push((tag, result)),
+                Output::Rejected(_, refusal) => self.rejected.push((at, refusal)),
+                Output::Left => self.left.push(at),
+                Output::Persist(_) | Output::Thaw | Output::Install(_) => {}
             }
         }
     }

@@ -49,8 +49,10 @@ fn concurrent_flushes_are_served_together() {
         net.handle(1, Input::ChangeRequest(Tag(number), Change::Clear(number, 1)));
     }
     // The first proposal started with only one request queued. Wait until the others reach phase 2.
-    let is_second = |sent: &Sent| matches!(&sent.packet, Packet::Request(_, Request::Accept { base, .. }) if base.epoch == 4);
-    net.deliver_until(is_second);
+    net.deliver_until(|sent| match &sent.packet {
+        Packet::Request(_, Request::Accept { base, .. }) => base.epoch == 4,
+        _ => false,
+    });
     net.handle(1, Input::ChangeRequest(Tag(21), Change::Clear(21, 1)));
     net.run(Duration::from_secs(10));
     let epochs: Vec<u64> = net.done.iter().map(|(_, done)| done.unwrap().0).collect();
@@ -60,7 +62,7 @@ fn concurrent_flushes_are_served_together() {
 /// A second flush removes the writes made since the first.
 #[test]
 fn second_flush_removes_the_writes_since() {
-    let cleared = crate::topology::tests::topology(2, 3).after(&REMOVAL).unwrap().unwrap();
+    let cleared = topology(2, 3).with(&REMOVAL);
     let (change, next) = after(&cleared, &Change::Clear(1, 1)).unwrap().unwrap();
     assert_eq!((change, next.cleared_timestamp), (Change::Clear(78, 1), 78));
 }
@@ -77,10 +79,8 @@ fn flush_ends_after_all_clocks_pass_it() {
             net.run(Duration::from_millis(10));
         }
         assert!(net.done[0].1.is_ok());
-        assert!(
-            expected.contains(&net.now.saturating_since(started_at).as_millis()),
-            "{started_at:?}"
-        );
+        let elapsed = net.now.saturating_since(started_at);
+        assert!(expected.contains(&elapsed.as_millis()), "{elapsed:?}");
         let cut = net.node(1).current().unwrap().cleared_timestamp;
         let slowest = Timestamp::from_wall(net.wall() - net::DRIFT_MAX).0;
         assert!(slowest > cut);
@@ -121,12 +121,9 @@ fn vote_expires_with_its_epoch() {
     net.handle(2, Input::ChangeRequest(Tag(2), Change::Replicas(2, 0)));
     net.run(Duration::from_secs(2));
     assert_eq!(net.done, [(Tag(2), Ok(Epoch(4)))]);
-    let chosen = net.node(2).current().unwrap().clone();
+    let chosen = snapshot_of(net.node(2).current().unwrap());
     // The proposer learns only of the other member's change.
-    net.handle(
-        1,
-        Input::Response(second, Response::Update(TopologyUpdate::Snapshot(Box::new(chosen)))),
-    );
+    net.handle(1, Input::Response(second, chosen));
     net.run(Duration::from_secs(10));
     assert_eq!(net.done[1..], [(Tag(1), Err(Failure::Refused(Refusal::NoMajority)))]);
     net.cut.clear();
@@ -139,10 +136,10 @@ fn vote_expires_with_its_epoch() {
 /// A non-member's change request is refused when it times out.
 #[test]
 fn nonmembers_request_is_refused_in_time() {
-    let mut consensus = Consensus::new(net::own(2), None, 7, 1, Instant::ZERO).unwrap();
+    let mut consensus = new_node(net::own(2));
     let wall = WallTime::from_millis(1_000_000);
     consensus.handle(Instant::ZERO, wall, Input::ChangeRequest(Tag(1), Change::Clear(77, 1)));
-    let done = ConsensusOutput::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
+    let done = Output::Done(Tag(1), Err(Failure::Refused(Refusal::NoMajority)));
     let (mut now, mut done_at) = (Instant::ZERO, Vec::new());
     while now < Instant::ZERO + Duration::from_secs(10) {
         if next(&mut consensus, &mut now).contains(&done) {
@@ -156,27 +153,18 @@ fn nonmembers_request_is_refused_in_time() {
 /// waited for the seventh and was preempted by the next one, forever.
 #[test]
 fn proposer_backs_off_until_value_is_chosen() {
-    let has_proposed = |consensus: &mut Consensus| {
-        let is_prepare = |output: &ConsensusOutput| {
-            matches!(output, ConsensusOutput::PeerRequest(_, Request::Prepare { .. }))
-        };
-        outputs(consensus).iter().any(is_prepare)
-    };
+    let has_proposed = |consensus: &mut Consensus| outputs(consensus).iter().any(is_prepare);
     let wall = WallTime::EPOCH;
     for is_notified in [false, true] {
         let (mut consensus, base) = second_of_two();
         let mut now = Instant::ZERO;
         consensus.handle(now, wall, Input::Request(ReplyTo(2), prepare(&base, EARLY)));
-        consensus.handle(
-            now,
-            wall,
-            Input::Surveyed(ReplyTo(2), Survey { is_empty: true, latest: 0 }),
-        );
+        consensus.handle(now, wall, Input::Surveyed(ReplyTo(2), EMPTY));
         consensus.handle(now, wall, Input::ChangeRequest(Tag(1), Change::Replicas(1, 0)));
         assert!(!has_proposed(&mut consensus));
         if is_notified {
             let (_, next) = after(&base, &REMOVAL).unwrap().unwrap();
-            let update = TopologyUpdate::Snapshot(Box::new(next));
+            let update = TopologyUpdate::snapshot(&next);
             consensus.handle(now, wall, Input::Request(ReplyTo(3), Request::Learn(update)));
         }
         while !has_proposed(&mut consensus) {
@@ -198,7 +186,10 @@ fn proposer_backs_off_until_value_is_chosen() {
 #[test]
 fn leaving_voter_stays_until_the_other_knows() {
     let mut net = Net::of(2);
-    net.handle(2, Input::ChangeRequest(Tag(1), Change::Leave(member(2).id, true)));
+    net.handle(
+        2,
+        Input::ChangeRequest(Tag(1), Change::Leave { id: member(2).id, is_forced: true }),
+    );
     net.deliver_until(|sent| matches!(sent.packet, Packet::Request(_, Request::Learn(_))));
     net.cut.push(member(1).address);
     net.run(Duration::from_secs(10));
@@ -214,7 +205,7 @@ fn leaving_voter_stays_until_the_other_knows() {
 fn sole_member_survives_joiner_that_never_votes() {
     let mut net = Net::of(1);
     net.start(2);
-    net.deliver_until(|sent| matches!(sent.packet, Packet::Request(_, Request::Accept { .. })));
+    net.deliver_until(is_accept);
     net.nodes.remove(&member(2).address);
     net.start(3);
     net.run(Duration::from_secs(10));

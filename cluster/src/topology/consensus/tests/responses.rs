@@ -8,16 +8,10 @@ fn proposer(wall: WallTime) -> (Consensus, Topology, Ballot) {
     let change_request = Input::ChangeRequest(Tag(1), Change::Clear(1 << 40, 1));
     consensus.handle(Instant::ZERO, wall, change_request);
     let asked = outputs(&mut consensus);
-    let [ConsensusOutput::PeerRequest(_, Request::Prepare { ballot, .. }), _] = asked[..] else {
+    let [Output::PeerRequest(_, Request::Prepare { ballot, .. }), _] = asked[..] else {
         panic!("{asked:?}");
     };
     (consensus, base, ballot)
-}
-
-fn response(consensus: &mut Consensus, from: u16, response: Response) -> Vec<ConsensusOutput> {
-    let input = Input::Response(member(from).address, response);
-    consensus.handle(Instant::ZERO, WallTime::EPOCH, input);
-    outputs(consensus)
 }
 
 /// A node of another cluster may have taken over a member's address.
@@ -25,9 +19,9 @@ fn response(consensus: &mut Consensus, from: u16, response: Response) -> Vec<Con
 fn topology_of_another_cluster_is_rejected() {
     let (mut consensus, base) = second_of_two();
     let other = Topology { cluster: base.cluster + 1, epoch: base.epoch + 1, ..base.clone() };
-    let received = Response::Update(TopologyUpdate::Snapshot(Box::new(other)));
-    let rejected = ConsensusOutput::Rejected(member(1).address, Refusal::OtherCluster);
-    assert_eq!(response(&mut consensus, 1, received), [rejected]);
+    let received = snapshot_of(&other);
+    let rejected = Output::Rejected(member(1).address, Refusal::OtherCluster);
+    assert_eq!(deliver(&mut consensus, 1, received), [rejected]);
     assert_eq!(consensus.current(), Some(&base));
 }
 
@@ -44,9 +38,9 @@ fn ballot_lies_between_wall_time_and_maximum() {
 #[test]
 fn lagging_member_votes_only_if_a_voter() {
     let (mut consensus, base, _) = proposer(WallTime::EPOCH);
-    let send_learn = Request::Learn(TopologyUpdate::Snapshot(Box::new(base)));
-    let expected = [ConsensusOutput::PeerRequest(member(3).address, send_learn)];
-    assert_eq!(response(&mut consensus, 3, Response::Lagging(Stamp::NONE)), expected);
+    let send_learn = Request::Learn(TopologyUpdate::snapshot(&base));
+    let expected = [Output::PeerRequest(member(3).address, send_learn)];
+    assert_eq!(deliver(&mut consensus, 3, Response::Lagging(Stamp::NONE)), expected);
 }
 
 /// Seed 0x48a369: a machine was replaced by one with the same address. A member that did not know
@@ -55,17 +49,14 @@ fn lagging_member_votes_only_if_a_voter() {
 #[test]
 fn joining_node_inherits_no_vote_by_address() {
     let (mut consensus, _, ballot) = proposer(WallTime::EPOCH);
-    response(&mut consensus, 2, promised_by(2, ballot));
-    assert_eq!(response(&mut consensus, 1, promised_by(3, ballot)), []);
-    let asked = response(&mut consensus, 1, promised_by(1, ballot));
-    assert!(
-        matches!(asked[..], [.., ConsensusOutput::PeerRequest(_, Request::Accept { .. })]),
-        "{asked:?}"
-    );
-    response(&mut consensus, 2, accepted_by(2, ballot));
-    assert_eq!(response(&mut consensus, 1, accepted_by(3, ballot)), []);
-    let decided = response(&mut consensus, 1, accepted_by(1, ballot));
-    assert!(decided.iter().any(|it| matches!(it, ConsensusOutput::Install(_))), "{decided:?}");
+    deliver(&mut consensus, 2, promised_by(2, ballot));
+    assert_eq!(deliver(&mut consensus, 1, promised_by(3, ballot)), []);
+    let asked = deliver(&mut consensus, 1, promised_by(1, ballot));
+    assert!(matches!(asked[..], [.., Output::PeerRequest(_, Request::Accept { .. })]), "{asked:?}");
+    deliver(&mut consensus, 2, accepted_by(2, ballot));
+    assert_eq!(deliver(&mut consensus, 1, accepted_by(3, ballot)), []);
+    let decided = deliver(&mut consensus, 1, accepted_by(1, ballot));
+    assert!(decided.iter().any(|it| matches!(it, Output::Install(_))), "{decided:?}");
 }
 
 /// A rejection may be stale, and an acceptor rejects a duplicate prepare request.
@@ -74,10 +65,10 @@ fn only_higher_ballot_preempts_proposal() {
     let (mut consensus, _, ballot) = proposer(WallTime::EPOCH);
     let refused = |timestamp| Response::Nack(Ballot { timestamp, ..ballot });
     for timestamp in [ballot.timestamp - 1, ballot.timestamp] {
-        assert_eq!(response(&mut consensus, 1, refused(timestamp)), []);
+        assert_eq!(deliver(&mut consensus, 1, refused(timestamp)), []);
         assert!(consensus.proposal.is_some());
     }
-    response(&mut consensus, 1, refused(ballot.timestamp + 1));
+    deliver(&mut consensus, 1, refused(ballot.timestamp + 1));
     assert!(consensus.proposal.is_none());
 }
 
@@ -86,30 +77,25 @@ fn only_higher_ballot_preempts_proposal() {
 fn superseded_flush_is_unknown() {
     let (mut consensus, base, ballot) = proposer(WallTime::EPOCH);
     for from in [1, 2] {
-        response(&mut consensus, from, promised_by(from, ballot));
+        deliver(&mut consensus, from, promised_by(from, ballot));
     }
     let (_, cleared) = after(&base, &REMOVAL).unwrap().unwrap();
-    response(&mut consensus, 1, Response::Update(TopologyUpdate::Snapshot(Box::new(cleared))));
+    deliver(&mut consensus, 1, snapshot_of(&cleared));
     let (mut now, mut done) = (Instant::ZERO, None);
     while done.is_none() {
-        let is_done = |output: &ConsensusOutput| matches!(output, ConsensusOutput::Done(..));
+        let is_done = |output: &Output| matches!(output, Output::Done(..));
         done = next(&mut consensus, &mut now).into_iter().find(is_done);
     }
-    assert_eq!(
-        done,
-        Some(ConsensusOutput::Done(Tag(1), Err(Failure::Unknown(Refusal::NoMajority))))
-    );
+    assert_eq!(done, Some(Output::Done(Tag(1), Err(Failure::Unknown(Refusal::NoMajority)))));
 }
 
 /// Only a flush proposer must assume that its vote may have caused the flush.
 #[test]
 fn unvoted_request_is_refused_after_a_flush() {
     let (mut consensus, base) = second_of_two();
-    let change_request = Input::ChangeRequest(Tag(1), Change::Replicas(1, 0));
-    consensus.handle(Instant::ZERO, WallTime::EPOCH, change_request);
-    outputs(&mut consensus);
+    step(&mut consensus, Input::ChangeRequest(Tag(1), Change::Replicas(1, 0)));
     let (_, cleared) = after(&base, &REMOVAL).unwrap().unwrap();
-    response(&mut consensus, 1, Response::Update(TopologyUpdate::Snapshot(Box::new(cleared))));
+    deliver(&mut consensus, 1, snapshot_of(&cleared));
     assert!(!consensus.requested[0].has_sent_accept);
 }
 
@@ -118,23 +104,16 @@ fn unvoted_request_is_refused_after_a_flush() {
 fn snapshot_is_forwarded_as_snapshot() {
     let (mut consensus, base) = second_of_two();
     let change = Change::Replicas(1, 0);
-    let next = base.after(&change).unwrap().unwrap();
+    let next = base.with(&change);
     let (before, latest) = (Stamp::of(&base), Stamp::of(&next));
     let update = TopologyUpdate::Changes { base: before, changes: vec![change], latest };
-    response(&mut consensus, 1, Response::Update(update.clone()));
-    let asked = Input::Request(ReplyTo(1), Request::Fetch(before));
-    consensus.handle(Instant::ZERO, WallTime::EPOCH, asked.clone());
-    assert_eq!(
-        outputs(&mut consensus),
-        [ConsensusOutput::Response(ReplyTo(1), Response::Update(update))]
-    );
+    deliver(&mut consensus, 1, Response::Update(update.clone()));
+    let fetch = Input::Request(ReplyTo(1), Request::Fetch(before));
+    let reply = |update| [Output::Response(ReplyTo(1), Response::Update(update))];
+    assert_eq!(step(&mut consensus, fetch.clone()), reply(update));
     let snapshot = TopologyUpdate::Snapshot(Box::new(Topology { epoch: next.epoch + 2, ..next }));
-    response(&mut consensus, 1, Response::Update(snapshot.clone()));
-    consensus.handle(Instant::ZERO, WallTime::EPOCH, asked);
-    assert_eq!(
-        outputs(&mut consensus),
-        [ConsensusOutput::Response(ReplyTo(1), Response::Update(snapshot))]
-    );
+    deliver(&mut consensus, 1, Response::Update(snapshot.clone()));
+    assert_eq!(step(&mut consensus, fetch), reply(snapshot));
 }
 
 /// A queued join survives other changes being chosen first.
@@ -143,9 +122,9 @@ fn queued_join_survives_other_changes() {
     let (mut consensus, base) = second_of_two();
     consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(ReplyTo(1), join(3)));
     let change = Change::Replicas(1, 0);
-    let latest = Stamp::of(&base.after(&change).unwrap().unwrap());
+    let latest = Stamp::of(&base.with(&change));
     let update = TopologyUpdate::Changes { base: Stamp::of(&base), changes: vec![change], latest };
-    response(&mut consensus, 1, Response::Update(update));
+    deliver(&mut consensus, 1, Response::Update(update));
     assert_eq!(consensus.stamp, latest);
     assert_eq!(queued(&consensus), [&Change::Join(member(3))]);
 }
@@ -158,35 +137,32 @@ fn admission_timeout_is_explained_once() {
     let mut answers = Vec::new();
     for _ in 0..3 {
         consensus.handle(now, WallTime::EPOCH, Input::Request(ReplyTo(1), join(3)));
-        let is_response = |it: &ConsensusOutput| matches!(it, ConsensusOutput::Response(..));
+        let is_response = |it: &Output| matches!(it, Output::Response(..));
         answers.extend(outputs(&mut consensus).into_iter().filter(is_response));
         while answers.len() == 1 && !consensus.requested.is_empty() {
             next(&mut consensus, &mut now);
         }
     }
     let (pending, why) = (Response::Pending, Response::Rejected(Refusal::NoMajority));
-    assert_eq!(
-        answers,
-        [pending.clone(), why, pending].map(|it| ConsensusOutput::Response(ReplyTo(1), it))
-    );
+    assert_eq!(answers, [pending.clone(), why, pending].map(|it| Output::Response(ReplyTo(1), it)));
 }
 
 /// The joining node restarted at another address after the sole member had accepted its admission,
 /// which also needs the joining node's vote.
 #[test]
 fn moved_joining_node_votes_at_new_address() {
-    let mut consensus = Consensus::new(net::own(1), None, 7, 1, Instant::ZERO).unwrap();
+    let mut consensus = new_node(net::own(1));
     let elsewhere = member(9).address;
     consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Request(ReplyTo(1), join(2)));
     let ballot = outputs(&mut consensus).into_iter().find_map(|output| match output {
-        ConsensusOutput::PeerRequest(_, Request::Prepare { ballot, .. }) => Some(ballot),
+        Output::PeerRequest(_, Request::Prepare { ballot, .. }) => Some(ballot),
         _ => None,
     });
     consensus.set_moved([(member(2).id(), elsewhere)].into());
     let promised = promised_by(1, ballot.expect("an attempt was begun"));
     consensus.handle(Instant::ZERO, WallTime::EPOCH, Input::Response(member(1).address, promised));
     let asked = outputs(&mut consensus).into_iter().filter_map(|output| match output {
-        ConsensusOutput::PeerRequest(to, Request::Accept { .. }) => Some(to),
+        Output::PeerRequest(to, Request::Accept { .. }) => Some(to),
         _ => None,
     });
     assert_eq!(asked.collect::<Vec<_>>(), [member(1).address, elsewhere]);
@@ -200,8 +176,7 @@ fn joining_node_contacts_every_seed() {
     let own = Own { seeds: seeds.clone(), ..net::own(2) };
     let (mut now, wall) = (Instant::ZERO, WallTime::EPOCH);
     let mut consensus = Consensus::new(own, None, 7, 1, now).unwrap();
-    let empty = Survey { is_empty: true, latest: 0 };
-    consensus.handle(now, wall, Input::Surveyed(ReplyTo::OWN_SURVEY, empty));
+    consensus.handle(now, wall, Input::Surveyed(ReplyTo::OWN_SURVEY, EMPTY));
     consensus.handle(now, wall, Input::Heard(member(9).address, Epoch(1)));
     now = now + REQUEST_INTERVAL;
     consensus.handle(now, wall, Input::Timeout);
@@ -211,7 +186,7 @@ fn joining_node_contacts_every_seed() {
         now = now + REQUEST_INTERVAL;
         consensus.handle(now, wall, Input::Timeout);
         asked.extend(outputs(&mut consensus).into_iter().filter_map(|output| match output {
-            ConsensusOutput::PeerRequest(to, Request::Join { .. }) => Some(to),
+            Output::PeerRequest(to, Request::Join { .. }) => Some(to),
             _ => None,
         }));
     }

@@ -7,21 +7,19 @@ use gridkv_cluster::hash::{Edit, Field};
 
 use super::{ReplyBudget, Result, reply_with_fields};
 use crate::commands::failure::Failure;
-use crate::commands::keys::parse_only_if;
+use crate::commands::keys::{TTL_ABSENT, TTL_NO_EXPIRY, parse_only_if};
 use crate::commands::strings::Unit;
 use crate::commands::{KeyCall, integer, is_word, text};
 use crate::resp::Reply;
+use crate::shard::Expiry;
 
 type Args<'w> = &'w [&'w [u8]];
 
 /// Splits the arguments at `FIELDS` into the preceding options and the fields that follow the
 /// count. Each field has `step` arguments.
 fn split_fields(args: Args<'_>, step: usize) -> Result<(Args<'_>, Args<'_>)> {
-    let invalid_count = || {
-        Failure::text(
-            "ERR numfields should be greater than 0 and match the provided number of fields",
-        )
-    };
+    let message = "ERR numfields should be greater than 0 and match the provided number of fields";
+    let invalid_count = || Failure::text(message);
     let at = args.iter().position(|arg| is_word(arg, "FIELDS")).ok_or_else(invalid_count)?;
     let (count, fields) = args[at + 1..].split_first().ok_or_else(invalid_count)?;
     let len = usize::try_from(integer(count)?).ok().and_then(|count| count.checked_mul(step));
@@ -51,21 +49,22 @@ fn parse_time(unit: Unit, amount: &[u8], now: WallTime, name: &[u8]) -> Result<W
 fn update_each_field(
     call: &mut KeyCall<'_, '_>,
     names: Args<'_>,
-    mut visit: impl FnMut(&mut Reply<'_>, Option<Field<'_>>) -> Result<Option<Option<WallTime>>>,
+    mut visit: impl FnMut(&mut Reply<'_>, Option<Field<'_>>) -> Result<Expiry>,
 ) -> Result {
     let mut changed: BTreeMap<&[u8], Option<WallTime>> = BTreeMap::new();
     reply_with_fields(call, |reply, fields, now| {
         reply.array(names.len());
         for name in names {
-            let field = fields.get(name, now);
-            let field = field.map(|it| Field {
-                expires_at: changed.get(name).copied().unwrap_or(it.expires_at),
-                ..it
-            });
+            let mut field = fields.get(name, now);
+            if let (Some(field), Some(expires_at)) = (&mut field, changed.get(name)) {
+                field.expires_at = *expires_at;
+            }
             let field = field.filter(|it| it.is_live(now));
-            let new =
-                visit(reply, field)?.filter(|new| field.is_some_and(|it| it.expires_at != *new));
-            changed.extend(new.map(|new| (*name, new)));
+            let current = field.and_then(|it| it.expires_at);
+            let new = visit(reply, field)?.resolve(now, current);
+            if field.is_some() && new != current {
+                changed.insert(*name, new);
+            }
         }
         Ok(())
     })?;
@@ -90,12 +89,12 @@ fn expire_in(call: &mut KeyCall<'_, '_>, unit: Unit) -> Result {
     let at = parse_time(unit, args[2], now, args[0])?;
     update_each_field(call, names, |reply, field| {
         let holds = field.is_some_and(|field| only_if.holds(field.expires_at, at));
-        reply.integer(if field.is_none() {
-            -2
-        } else {
-            i64::from(holds) * if at <= now { 2 } else { 1 }
+        reply.integer(match field {
+            None => TTL_ABSENT,
+            Some(_) if holds && at <= now => 2,
+            Some(_) => i64::from(holds),
         });
-        Ok(holds.then_some(Some(at)))
+        Ok(if holds { Expiry::At(at) } else { Expiry::Keep })
     })
 }
 
@@ -118,20 +117,19 @@ pub(in crate::commands) fn expire_at_millis(call: &mut KeyCall<'_, '_>) -> Resul
 /// `HPERSIST key FIELDS count field ...`: -2 if a field is absent, -1 if it has no expiry, else 1.
 pub(in crate::commands) fn persist(call: &mut KeyCall<'_, '_>) -> Result {
     update_each_field(call, only_fields(&call.arguments[2..])?, |reply, field| {
-        reply.integer(field.map_or(-2, |field| if field.expires_at.is_some() { 1 } else { -1 }));
-        Ok(Some(None))
+        reply.integer(field.map_or(TTL_ABSENT, |it| it.expires_at.map_or(TTL_NO_EXPIRY, |_| 1)));
+        Ok(Expiry::Never)
     })
 }
 
-/// `HTTL key FIELDS count field ...` and its variants. Replies for each field with -2 if it is
-/// absent, -1 if it has no expiry, or `of(expiry, now)`, with both arguments in milliseconds.
+/// `HTTL key FIELDS count field ...` and its variants. Replies for each field with
+/// `convert(expires_at, now)`, whose arguments are Unix times in milliseconds.
 fn reply_expiries(call: &mut KeyCall<'_, '_>, convert: fn(u64, u64) -> u64) -> Result {
     let now = call.shard.now().as_millis();
     update_each_field(call, only_fields(&call.arguments[2..])?, |reply, field| {
-        reply.integer(field.map_or(-2, |it| {
-            it.expires_at.map_or(-1, |at| convert(at.as_millis(), now).cast_signed())
-        }));
-        Ok(None)
+        let convert = |at: WallTime| convert(at.as_millis(), now).cast_signed();
+        reply.integer(field.map_or(TTL_ABSENT, |it| it.expires_at.map_or(TTL_NO_EXPIRY, convert)));
+        Ok(Expiry::Keep)
     })
 }
 
@@ -151,20 +149,15 @@ pub(in crate::commands) fn expire_time_millis(call: &mut KeyCall<'_, '_>) -> Res
     reply_expiries(call, |at, _| at)
 }
 
-/// Replies with the values of the named fields. If `new` is `Some`, it becomes their expiry, where
-/// `Some(None)` removes the expiry.
-fn get_and_expire(
-    call: &mut KeyCall<'_, '_>,
-    names: Args<'_>,
-    new: Option<Option<WallTime>>,
-) -> Result {
+/// Replies with the values of the named fields, and applies `expiry` to them.
+fn get_and_expire(call: &mut KeyCall<'_, '_>, names: Args<'_>, expiry: Expiry) -> Result {
     let mut budget = ReplyBudget::for_names(&call.shard.read_hash(call.key)?, call.arguments.len());
-    update_each_field(call, names, |reply, field| budget.value(reply, field).map(|()| new))
+    update_each_field(call, names, |reply, field| budget.value(reply, field).map(|()| expiry))
 }
 
 /// `HGETDEL key FIELDS count field ...`
 pub(in crate::commands) fn get_delete(call: &mut KeyCall<'_, '_>) -> Result {
-    get_and_expire(call, only_fields(&call.arguments[2..])?, Some(Some(WallTime::EPOCH)))?;
+    get_and_expire(call, only_fields(&call.arguments[2..])?, Expiry::At(WallTime::EPOCH))?;
     call.shard.record_nothing_deleted();
     Ok(())
 }
@@ -172,27 +165,26 @@ pub(in crate::commands) fn get_delete(call: &mut KeyCall<'_, '_>) -> Result {
 /// `HGETEX key [EX s | PX ms | EXAT s | PXAT ms | PERSIST] FIELDS count field ...`
 pub(in crate::commands) fn get_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let (options, names) = split_fields(&call.arguments[2..], 1)?;
-    let new = match options {
-        [] => None,
-        [arg] if is_word(arg, "PERSIST") => Some(None),
+    let expiry = match options {
+        [] => Expiry::Keep,
+        [arg] if is_word(arg, "PERSIST") => Expiry::Never,
         [arg, amount] => {
             let unit = Unit::of_option(arg).ok_or(Failure::Syntax)?;
-            Some(Some(parse_time(unit, amount, call.shard.now(), b"hgetex")?))
+            Expiry::At(parse_time(unit, amount, call.shard.now(), b"hgetex")?)
         }
         _ => return Err(Failure::Syntax),
     };
-    get_and_expire(call, names, new)
+    get_and_expire(call, names, expiry)
 }
 
 /// The options of HSETEX.
 #[derive(Default)]
 struct SetOptions {
-    /// `Some(true)` if the key must exist, `Some(false)` if it must not. `needs_fields` does the
-    /// same for all fields.
+    /// `Some(true)` if the key must exist, `Some(false)` if it must not.
     needs_key: Option<bool>,
+    /// The same for each of the fields.
     needs_fields: Option<bool>,
-    /// `Some(None)` keeps the expiries.
-    expires_at: Option<Option<WallTime>>,
+    expiry: Option<Expiry>,
 }
 
 fn parse_set_options(args: Args<'_>, now: WallTime) -> Result<SetOptions> {
@@ -203,10 +195,10 @@ fn parse_set_options(args: Args<'_>, now: WallTime) -> Result<SetOptions> {
         } else if is_word(arg, "FNX") || is_word(arg, "FXX") {
             options.needs_fields.replace(is_word(arg, "FXX")).is_some()
         } else if is_word(arg, "KEEPTTL") {
-            options.expires_at.replace(None).is_some()
+            options.expiry.replace(Expiry::Keep).is_some()
         } else {
             let (unit, amount) = Unit::of_option(arg).zip(rest.next()).ok_or(Failure::Syntax)?;
-            options.expires_at.replace(Some(parse_time(unit, amount, now, b"hsetex")?)).is_some()
+            options.expiry.replace(Expiry::At(parse_time(unit, amount, now, b"hsetex")?)).is_some()
         };
         if is_repeated {
             return Err(Failure::Syntax);
@@ -222,20 +214,20 @@ fn parse_set_options(args: Args<'_>, now: WallTime) -> Result<SetOptions> {
 pub(in crate::commands) fn set_expire(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
     let (options, pairs) = split_fields(&call.arguments[2..], 2)?;
-    let SetOptions { needs_key, needs_fields, expires_at } = parse_set_options(options, now)?;
-    let (pairs, fields) = (pairs.as_chunks::<2>().0, call.shard.read_hash(call.key)?);
+    let SetOptions { needs_key, needs_fields, expiry } = parse_set_options(options, now)?;
+    let (pairs, _) = pairs.as_chunks::<2>();
+    let fields = call.shard.read_hash(call.key)?;
     let holds = needs_key.is_none_or(|must_exist| must_exist == (fields.live_count(now) > 0))
         && needs_fields.is_none_or(|must_exist| {
             pairs.iter().all(|[name, _]| must_exist == fields.get(name, now).is_some())
         });
     if holds {
         let edit = |&[name, value]: &[_; 2]| {
-            let current_expiry = || fields.get(name, now)?.expires_at;
-            let field = Field {
-                name,
-                value,
-                expires_at: expires_at.and_then(|at| at.or_else(current_expiry)),
+            let expires_at = match expiry.unwrap_or(Expiry::Never) {
+                Expiry::Keep => fields.get(name, now).and_then(|field| field.expires_at),
+                expiry => expiry.resolve(now, None),
             };
+            let field = Field { name, value, expires_at };
             if field.is_live(now) { Edit::Set(field) } else { Edit::Remove(name) }
         };
         let mut edits = pairs.iter().map(edit).collect();

@@ -9,24 +9,24 @@ use gridkv_cluster::hash::{Edit, Field, Fields};
 use smallvec::smallvec;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::failure::Failure;
+use super::failure::{Failure, Result};
 use super::strings::{add_floats, len_integer, parse_float};
-use super::{KeyCall, integer, is_word};
+use super::{KeyCall, integer, is_word, text};
 use crate::error::Error;
 use crate::glob;
 use crate::resp::{Protocol, Reply};
 
-type Result<T = ()> = std::result::Result<T, Failure>;
-
 /// The work charged for one field of a reply, in addition to its bytes.
 const FIELD_WORK: usize = 32;
+/// The work charged for each byte of a reply.
+const REPLY_BYTE_WORK: usize = 4;
 
 /// HSCAN returns a hash in pages of at least this many fields, and in at most `SCAN_PAGE_COUNT_MAX`
 /// pages.
 const SCAN_FIELD_COUNT_MIN: usize = 512;
 const SCAN_PAGE_COUNT_MAX: usize = 32;
-/// Step budget for matching the HSCAN pattern: a few milliseconds, plus `MATCH_STEPS_PER_BYTE` for each
-/// byte of a field name.
+/// Step budget for matching the HSCAN pattern: a few milliseconds, plus `MATCH_STEPS_PER_BYTE` for
+/// each byte of a field name.
 const MATCH_STEPS_MAX: u64 = 5_000_000;
 const MATCH_STEPS_PER_BYTE: u64 = 8;
 
@@ -38,7 +38,7 @@ fn reply_with_fields(
 ) -> Result {
     let (now, start_len) = (call.shard.now(), call.reply.buffer().len());
     let result = reply(&mut call.reply, call.shard.read_hash(call.key)?, now);
-    call.shard.effort().add(4 * (call.reply.buffer().len() - start_len));
+    call.shard.effort().add(REPLY_BYTE_WORK * (call.reply.buffer().len() - start_len));
     result
 }
 
@@ -113,10 +113,8 @@ pub(super) fn delete(call: &mut KeyCall<'_, '_>) -> Result {
 /// `HGET key field`
 pub(super) fn get(call: &mut KeyCall<'_, '_>) -> Result {
     let now = call.shard.now();
-    match call.shard.read_hash(call.key)?.get(call.arguments[2], now) {
-        Some(field) => call.reply.bulk(field.value),
-        None => call.reply.null(),
-    }
+    let field = call.shard.read_hash(call.key)?.get(call.arguments[2], now);
+    call.reply.bulk_or_null(field.map(|field| field.value));
     Ok(())
 }
 
@@ -198,22 +196,17 @@ pub(super) fn increment(call: &mut KeyCall<'_, '_>) -> Result {
 /// `HINCRBYFLOAT key field increment`
 pub(super) fn increment_by_float(call: &mut KeyCall<'_, '_>) -> Result {
     let (name, delta, now) = (call.arguments[2], call.arguments[3], call.shard.now());
-    if parse_float(delta).is_none() {
-        let is_infinite = super::text(delta).parse().is_ok_and(f64::is_infinite);
-        return Err(if is_infinite {
-            Failure::text("ERR value is NaN or Infinity")
-        } else {
-            Failure::NotAFloat
-        });
+    if text(delta).parse().is_ok_and(f64::is_infinite) {
+        return Err(Failure::text("ERR value is NaN or Infinity"));
     }
+    parse_float(delta).ok_or(Failure::NotAFloat)?;
     let field = call.shard.read_hash(call.key)?.get(name, now);
     let current = field.map_or(&b"0"[..], |field| field.value);
     parse_float(current).ok_or_else(|| Failure::text("ERR hash value is not a float"))?;
-    let (sum, expires_at) = (add_floats(current, delta)?, field.and_then(|field| field.expires_at));
-    call.shard.edit_hash(
-        call.key,
-        &mut smallvec![Edit::Set(Field { name, value: sum.as_bytes(), expires_at })],
-    )?;
+    let sum = add_floats(current, delta)?;
+    let expires_at = field.and_then(|field| field.expires_at);
+    let edit = Edit::Set(Field { name, value: sum.as_bytes(), expires_at });
+    call.shard.edit_hash(call.key, &mut smallvec![edit])?;
     call.reply.bulk(sum.as_bytes());
     Ok(())
 }
@@ -236,19 +229,16 @@ fn parse_random(args: &[&[u8]]) -> Result<Option<(i64, bool)>> {
 
 /// `HRANDFIELD key [count [WITHVALUES]]`: a negative count allows repeats.
 pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
-    let (options, mut budget, mut rng) =
-        (parse_random(&call.arguments[2..])?, ReplyBudget::of(call), call.shard.fork_rng());
+    let options = parse_random(&call.arguments[2..])?;
+    let mut budget = ReplyBudget::of(call);
+    let mut rng = call.shard.fork_rng();
     reply_with_fields(call, |reply, fields, now| {
         let len = fields.live_count(now);
         let live: Option<Vec<_>> =
             (len < fields.stored_count()).then(|| fields.live(now).collect());
         let at = |index| live.as_ref().map_or_else(|| fields.at(index), |live| live[index]);
         let Some((count, has_values)) = options else {
-            if len == 0 {
-                reply.null();
-            } else {
-                reply.bulk(at(rng.usize(..len)).name);
-            }
+            reply.bulk_or_null((len > 0).then(|| at(rng.usize(..len)).name));
             return Ok(());
         };
         let sample_size = usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX);
@@ -260,8 +250,11 @@ pub(super) fn random(call: &mut KeyCall<'_, '_>) -> Result {
         } else {
             // Floyd's sampling algorithm (Bentley, "A sample of brilliance", 1987).
             let mut chosen = BTreeSet::new();
-            (len - sample_size..len)
-                .for_each(|last| _ = chosen.insert(rng.usize(..=last)) || chosen.insert(last));
+            for last in len - sample_size..len {
+                if !chosen.insert(rng.usize(..=last)) {
+                    chosen.insert(last);
+                }
+            }
             chosen.into_iter().collect()
         };
         let is_nested = has_values && reply.protocol() == Protocol::Resp3;
@@ -290,8 +283,8 @@ struct ScanOptions<'a> {
 }
 
 fn parse_scan<'a>(args: &[&'a [u8]]) -> Result<ScanOptions<'a>> {
-    let (mut scan, mut rest) =
-        (ScanOptions { pattern: None, count: 0, has_values: true }, args.iter().copied());
+    let mut scan = ScanOptions { pattern: None, count: 0, has_values: true };
+    let mut rest = args.iter().copied();
     while let Some(arg) = rest.next() {
         if is_word(arg, "NOVALUES") {
             scan.has_values = false;
@@ -314,10 +307,10 @@ fn parse_scan<'a>(args: &[&'a [u8]]) -> Result<ScanOptions<'a>> {
 /// throughout the scan is returned exactly once.
 pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
     const END: u64 = 1 << 32;
-    let cursor = super::text(call.arguments[2])
-        .parse::<u64>()
-        .map_err(|_| Failure::text("ERR invalid cursor"))?;
-    let (options, effort) = (&call.arguments[3..], call.shard.effort().clone());
+    let cursor = text(call.arguments[2]).parse::<u64>();
+    let cursor = cursor.map_err(|_| Failure::text("ERR invalid cursor"))?;
+    let options = &call.arguments[3..];
+    let effort = call.shard.effort().clone();
     reply_with_fields(call, |reply, fields, now| {
         let scan = parse_scan(if fields.stored_count() == 0 { &[] } else { options })?;
         let page_count = fields.stored_count() / scan.count.max(SCAN_FIELD_COUNT_MIN);
@@ -325,27 +318,17 @@ pub(super) fn scan(call: &mut KeyCall<'_, '_>) -> Result {
             cursor.saturating_add(END.div_ceil(page_count.clamp(1, SCAN_PAGE_COUNT_MAX) as u64));
         let is_single_page = cursor == 0 && end >= END;
         let (mut matched, mut steps) = (Vec::new(), MATCH_STEPS_MAX);
-        for field in fields
-            .live(now)
-            .filter(|it| is_single_page || (cursor..end).contains(&(xxh3_64(it.name) >> 32)))
-        {
+        let is_in_page = |name: &[u8]| (cursor..end).contains(&(xxh3_64(name) >> 32));
+        let too_slow = "ERR matching the fields against this pattern takes too long";
+        for field in fields.live(now).filter(|it| is_single_page || is_in_page(it.name)) {
             steps += MATCH_STEPS_PER_BYTE * field.name.len() as u64;
-            match scan
-                .pattern
-                .map_or(Some(true), |it| glob::matches_within(it, field.name, &mut steps))
-            {
-                Some(matches) => matched.extend(matches.then_some(field)),
-                None => {
-                    return Err(Failure::text(
-                        "ERR matching the fields against this pattern takes too long",
-                    ));
-                }
+            let matches = |pattern: &[u8]| glob::matches_within(pattern, field.name, &mut steps);
+            if scan.pattern.map_or(Some(true), matches).ok_or_else(|| Failure::text(too_slow))? {
+                matched.push(field);
             }
         }
-        effort.add(
-            FIELD_WORK * fields.stored_count()
-                + usize::try_from(MATCH_STEPS_MAX.saturating_sub(steps)).unwrap_or(0),
-        );
+        let match_work = usize::try_from(MATCH_STEPS_MAX.saturating_sub(steps)).unwrap_or(0);
+        effort.add(FIELD_WORK * fields.stored_count() + match_work);
         reply.array(2);
         reply.bulk(itoa::Buffer::new().format(if end >= END { 0 } else { end }).as_bytes());
         reply.array(matched.len() * (1 + usize::from(scan.has_values)));

@@ -36,10 +36,7 @@ pub fn encode_command(out: &mut Vec<u8>, arguments: &[&[u8]]) {
 pub enum ReplyError {
     /// The first byte is not a RESP2 or RESP3 type.
     #[error("reply has unknown type byte {0:#04x}")]
-    UnknownType(
-        /// The byte found.
-        u8,
-    ),
+    UnknownType(u8),
     /// A length is not a number, negative, or too large.
     #[error("reply has an invalid length")]
     InvalidLength,
@@ -87,10 +84,6 @@ impl ScannedReply {
 
 /// Finds the end of the reply at the start of `input`. Returns `None` if the reply is incomplete.
 /// Each call scans from the start, whereas a [`ReplyScanner`] resumes where it stopped.
-///
-/// # Errors
-///
-/// [`ReplyError`] if the input is not valid RESP.
 pub fn scan_reply(input: &[u8]) -> Result<Option<ScannedReply>, ReplyError> {
     ReplyScanner::new().scan(input)
 }
@@ -126,10 +119,6 @@ impl ReplyScanner {
     /// Finds the end of the reply at the start of `input`. If the reply is incomplete, returns
     /// `None`: call again with the same bytes plus more. Otherwise call next with the bytes that
     /// follow the reply.
-    ///
-    /// # Errors
-    ///
-    /// [`ReplyError`] if the input is not valid RESP.
     #[inline]
     pub fn scan(&mut self, input: &[u8]) -> Result<Option<ScannedReply>, ReplyError> {
         if input.len() < self.input_len_min {
@@ -215,22 +204,15 @@ impl Element {
         }
         let window = &input[..input.len().min(position + LINE_BYTES_MAX)];
         let from = line_end_min.max(position).min(window.len());
+        let input_len_min = input.len() + 1;
         let Some(line_end) = memchr(b'\r', &window[from..]).map(|it| from + it) else {
             if input.len() > window.len() {
                 return Err(ReplyError::Unterminated);
             }
-            return Ok(Parsed::Incomplete {
-                input_len_min: input.len() + 1,
-                line_end_min: window.len(),
-            });
+            return Ok(Parsed::Incomplete { input_len_min, line_end_min: window.len() });
         };
         match input.get(line_end + 1) {
-            None => {
-                return Ok(Parsed::Incomplete {
-                    input_len_min: input.len() + 1,
-                    line_end_min: line_end,
-                });
-            }
+            None => return Ok(Parsed::Incomplete { input_len_min, line_end_min: line_end }),
             Some(b'\n') => {}
             Some(_) => return Err(ReplyError::Unterminated),
         }
@@ -272,13 +254,10 @@ impl Element {
         let end = text_end.checked_add(2).ok_or(ReplyError::InvalidLength)?;
         match input.get(text_end..end) {
             None => Ok(Parsed::Incomplete { input_len_min: end, line_end_min: position }),
-            Some(b"\r\n") => Ok(Parsed::Complete(Self {
-                tag,
-                text: start..text_end,
-                is_null: false,
-                children: 0,
-                end,
-            })),
+            Some(b"\r\n") => {
+                let text = start..text_end;
+                Ok(Parsed::Complete(Self { tag, text, is_null: false, children: 0, end }))
+            }
             Some(_) => Err(ReplyError::Unterminated),
         }
     }

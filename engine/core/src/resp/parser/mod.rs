@@ -24,6 +24,8 @@ use super::inline::split_words;
 use super::limits::{UNAUTHENTICATED_BULK_BYTES_MAX, UNAUTHENTICATED_COUNT_MAX};
 use super::{Arguments, Authentication, Limits, ProtocolError};
 
+type Result<T> = std::result::Result<T, ProtocolError>;
+
 /// The result of [`Parser::parse`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
@@ -105,7 +107,7 @@ impl Parser {
         input: &[u8],
         limits: &Limits,
         arguments: &mut Arguments,
-    ) -> Result<Step, ProtocolError> {
+    ) -> Result<Step> {
         if self.partial.is_some() {
             return self.resume(input, limits, arguments);
         }
@@ -125,7 +127,7 @@ impl Parser {
         input: &[u8],
         limits: &Limits,
         arguments: &mut Arguments,
-    ) -> Result<Step, ProtocolError> {
+    ) -> Result<Step> {
         let step = cursor.advance(input, limits, arguments)?;
         if let Step::Incomplete { bytes_needed_min } = step
             && !input.is_empty()
@@ -141,12 +143,7 @@ impl Parser {
 
     /// Continues from where an earlier call stopped.
     #[inline(never)]
-    fn resume(
-        &mut self,
-        input: &[u8],
-        limits: &Limits,
-        arguments: &mut Arguments,
-    ) -> Result<Step, ProtocolError> {
+    fn resume(&mut self, input: &[u8], limits: &Limits, arguments: &mut Arguments) -> Result<Step> {
         let mut partial = self.partial.take().expect("a partial request exists");
         if input.len() < partial.input_len_min {
             let bytes_needed_min = partial.input_len_min - input.len();
@@ -218,7 +215,7 @@ impl Cursor {
         input: &[u8],
         limits: &Limits,
         arguments: &mut Arguments,
-    ) -> Result<Step, ProtocolError> {
+    ) -> Result<Step> {
         const LINE_INCOMPLETE: Step = Step::Incomplete { bytes_needed_min: 1 };
         if self.position == 0 {
             match input.first() {
@@ -253,33 +250,22 @@ impl Cursor {
     }
 
     /// Reads the argument count once its line has arrived. A negative count is treated as zero.
-    fn read_count(
-        &mut self,
-        input: &[u8],
-        limits: &Limits,
-    ) -> Result<Option<usize>, ProtocolError> {
+    fn read_count(&mut self, input: &[u8], limits: &Limits) -> Result<Option<usize>> {
         let invalid = ProtocolError::InvalidMultibulkLength;
-        let Some(number) =
-            self.read_header(input, limits, invalid, ProtocolError::TooBigMultibulkCount)?
-        else {
+        let too_big = ProtocolError::TooBigMultibulkCount;
+        let Some(number) = self.read_header(input, limits, invalid, too_big)? else {
             return Ok(None);
         };
         let count = usize::try_from(parse_integer(number).ok_or(invalid)?.max(0));
         let count = count.ok().filter(|&it| it <= limits.multibulk_count_max).ok_or(invalid)?;
-        match limits.authentication {
-            Authentication::Pending if count > UNAUTHENTICATED_COUNT_MAX => {
-                Err(ProtocolError::UnauthenticatedMultibulkLength)
-            }
-            Authentication::Pending | Authentication::Done => Ok(Some(count)),
+        if limits.authentication == Authentication::Pending && count > UNAUTHENTICATED_COUNT_MAX {
+            return Err(ProtocolError::UnauthenticatedMultibulkLength);
         }
+        Ok(Some(count))
     }
 
     /// Reads the length of the current argument once its header has arrived.
-    fn read_bulk_len(
-        &mut self,
-        input: &[u8],
-        limits: &Limits,
-    ) -> Result<Option<usize>, ProtocolError> {
+    fn read_bulk_len(&mut self, input: &[u8], limits: &Limits) -> Result<Option<usize>> {
         match input.get(self.position) {
             None => return Ok(None),
             Some(b'$') => {}
@@ -321,8 +307,8 @@ impl Cursor {
         limits: &Limits,
         invalid: ProtocolError,
         too_big: ProtocolError,
-    ) -> Result<Option<&'a [u8]>, ProtocolError> {
-        let Some(line_end) = self.find_line_end(b'\r', input, limits).ok_or(too_big)? else {
+    ) -> Result<Option<&'a [u8]>> {
+        let Some(line_end) = self.find_line_end(b'\r', input, limits).map_err(|_| too_big)? else {
             return Ok(None);
         };
         match input.get(line_end + 1) {
@@ -341,9 +327,8 @@ impl Cursor {
         input: &[u8],
         limits: &Limits,
         arguments: &mut Arguments,
-    ) -> Result<Step, ProtocolError> {
-        let found = self.find_line_end(b'\n', input, limits).ok_or(ProtocolError::TooBigInline)?;
-        let Some(line_end) = found else {
+    ) -> Result<Step> {
+        let Some(line_end) = self.find_line_end(b'\n', input, limits)? else {
             return Ok(Step::Incomplete { bytes_needed_min: 1 });
         };
         let line = &input[..line_end];
@@ -352,15 +337,15 @@ impl Cursor {
         Ok(if arguments.is_empty() { Step::Empty { consumed } } else { Step::Request { consumed } })
     }
 
-    /// Finds the end of the current line. Returns `Some(None)` if it has not arrived yet, and
-    /// `None` if the line is too long.
-    fn find_line_end(&mut self, end: u8, input: &[u8], limits: &Limits) -> Option<Option<usize>> {
+    /// Finds the end of the current line, once it has arrived. Fails if the line is too long.
+    fn find_line_end(&mut self, end: u8, input: &[u8], limits: &Limits) -> Result<Option<usize>> {
         let line_end_max = self.position + limits.inline_bytes_max.min(OFFSET_MAX);
         let window = &input[..input.len().min(line_end_max + 1)];
         let searched_len = self.line_end_min.min(window.len());
         let found = memchr(end, &window[searched_len..]).map(|it| searched_len + it);
         self.line_end_min = found.unwrap_or(window.len());
-        if found.is_none() && input.len() > line_end_max { None } else { Some(found) }
+        let is_too_long = found.is_none() && input.len() > line_end_max;
+        if is_too_long { Err(ProtocolError::TooBigInline) } else { Ok(found) }
     }
 
     fn start_line(&mut self, position: usize) {
@@ -370,4 +355,4 @@ impl Cursor {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -10,7 +10,7 @@ type Outcome = (Vec<Vec<Vec<u8>>>, Option<ProtocolError>);
 
 /// Parses a stream that is fragmented at `cuts`, dropping the bytes of complete requests. Also
 /// checks that no request is reported earlier than `bytes_needed_min` promised.
-fn parse_pieces(stream: &[u8], cuts: &[usize], limits: &Limits) -> Outcome {
+pub(crate) fn parse_pieces(stream: &[u8], cuts: &[usize], limits: &Limits) -> Outcome {
     let (mut parser, mut arguments) = (Parser::new(), Arguments::new());
     let (mut requests, mut start, mut quiet_until) = (Vec::new(), 0, 0);
     let mut ends = cuts.iter().map(|&it| it.min(stream.len())).collect::<Vec<_>>();
@@ -116,16 +116,10 @@ fn hostile_numbers_fail_at_their_line_end() {
     for number in
         ["+1", " 1", "1 ", "01", "00", "-0", "", "99999999999999999999", "0x1", "1e3", "1,0"]
     {
-        assert_eq!(
-            error_of(format!("*{number}\r\n").as_bytes(), &LIMITS),
-            "Protocol error: invalid multibulk length",
-            "{number:?}"
-        );
-        assert_eq!(
-            error_of(format!("*1\r\n${number}\r\n").as_bytes(), &LIMITS),
-            "Protocol error: invalid bulk length",
-            "{number:?}"
-        );
+        for (prefix, noun) in [("*", "multibulk"), ("*1\r\n$", "bulk")] {
+            let error = error_of(format!("{prefix}{number}\r\n").as_bytes(), &LIMITS);
+            assert_eq!(error, format!("Protocol error: invalid {noun} length"), "{number:?}");
+        }
     }
 }
 
@@ -269,29 +263,9 @@ fn streams() -> impl Strategy<Value = Vec<u8>> {
 
 /// Generates input that resembles RESP.
 fn hostile_streams() -> impl Strategy<Value = Vec<u8>> {
-    let token = prop::sample::select(vec![
-        "*",
-        "$",
-        "\r\n",
-        "\r",
-        "\n",
-        "1",
-        "2",
-        "9",
-        "0",
-        "-1",
-        "+",
-        " ",
-        "\"",
-        "'",
-        "\\x4",
-        "1000000",
-        "99999999999999999999",
-        "GET",
-        "*1\r\n$1\r\n",
-        "*2\r\n$3\r\nGET\r\n",
-        "\0",
-    ]);
+    let tokens = "*|$|\r\n|\r|\n|1|2|9|0|-1|+| |\"|'|\\x4|1000000|99999999999999999999|GET|\
+                  *1\r\n$1\r\n|*2\r\n$3\r\nGET\r\n|\0";
+    let token = prop::sample::select(tokens.split('|').collect::<Vec<_>>());
     prop::collection::vec(token, 0..40).prop_map(|it| it.concat().into_bytes())
 }
 

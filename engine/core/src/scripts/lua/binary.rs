@@ -46,8 +46,8 @@ pub(super) fn bit_library(lua: &Lua, natives: &Natives) -> Result<Table> {
         })?;
     }
     natives.add(lua, &library, "tohex", |call| {
-        let (number, width) =
-            (bits(call, 1)?, if call.arguments.len() < 2 { 8 } else { bits(call, 2)? });
+        let number = bits(call, 1)?;
+        let width = if call.arguments.len() < 2 { 8 } else { bits(call, 2)? };
         let digits = if width < 0 { format!("{number:08X}") } else { format!("{number:08x}") };
         Ok(digits[8 - width.unsigned_abs().min(8) as usize..].to_owned())
     })?;
@@ -94,9 +94,7 @@ impl<'a> Format<'a> {
             return Ok(default);
         }
         let number = String::from_utf8_lossy(digits).parse::<i32>();
-        number
-            .map(|it| it.unsigned_abs() as usize)
-            .map_err(|_| Error::runtime("integral size overflow"))
+        Ok(number.map_err(|_| Error::runtime("integral size overflow"))?.unsigned_abs() as usize)
     }
 
     /// Returns the next item, which would start at `offset` without padding.
@@ -138,10 +136,8 @@ impl<'a> Format<'a> {
             b'!' => {
                 self.alignment = self.number_or(8)?;
                 if !self.alignment.is_power_of_two() {
-                    return Err(Error::runtime(format!(
-                        "alignment {} is not a power of 2",
-                        self.alignment
-                    )));
+                    let message = format!("alignment {} is not a power of 2", self.alignment);
+                    return Err(Error::runtime(message));
                 }
             }
             _ => {
@@ -155,7 +151,9 @@ impl<'a> Format<'a> {
 
 fn pack(call: &Call<'_>) -> Result<LuaString> {
     let format = call.string(1)?.as_bytes();
-    let (mut format, mut out, mut position) = (Format::new(call, &format), Vec::new(), 1);
+    let mut format = Format::new(call, &format);
+    let mut out = Vec::new();
+    let mut position = 1;
     while let Some(Item { option, size, padding }) = format.next(out.len())? {
         out.resize(out.len() + padding, 0);
         position += usize::from(option != b'x');
@@ -171,10 +169,7 @@ fn pack(call: &Call<'_>) -> Result<LuaString> {
                 out.extend((option == b's').then_some(0));
                 continue;
             }
-            #[expect(
-                clippy::cast_possible_truncation,
-                reason = "the format requests a 32-bit float"
-            )]
+            #[expect(clippy::cast_possible_truncation, reason = "the format requests 32 bits")]
             b'f' => out.extend((call.number(position)? as f32).to_le_bytes()),
             b'd' => out.extend(call.number(position)?.to_le_bytes()),
             _ => {

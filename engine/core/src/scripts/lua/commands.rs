@@ -4,15 +4,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::context::MEMORY_BYTES_MAX;
-use crate::commands::failure::Failure;
+use crate::commands::failure::{Failure, Result};
 use crate::commands::scope::{TransactionScope, run_request};
-use crate::commands::table::command_of;
+use crate::commands::table::lookup;
 use crate::commands::{Command, Flag, integer};
 use crate::error::Error;
 use crate::job::Access;
 use crate::resp::{Protocol, Reply};
-
-type Result<T = ()> = std::result::Result<T, Failure>;
 
 /// Up to this many keys, a linear search is cheaper than building a set.
 const SEARCHED_KEY_COUNT_MAX: usize = 8;
@@ -68,22 +66,15 @@ impl<'a, 's> Commands<'a, 's> {
         // A script can always rename or copy a value of the maximum size.
         let script_bytes_max = MEMORY_BYTES_MAX.max(scope.value_bytes_max().saturating_mul(2));
         let write_set_bytes_max = scope.write_set_bytes().saturating_add(script_bytes_max);
-        Self {
-            scope,
-            keys: DeclaredKeys { keys, sorted: None },
-            access,
-            time: None,
-            write_set_bytes_max,
-            must_wait: false,
-        }
+        let keys = DeclaredKeys { keys, sorted: None };
+        Self { scope, keys, access, time: None, write_set_bytes_max, must_wait: false }
     }
 
     fn run(&mut self, args: &[&[u8]], protocol: Protocol, out: &mut Vec<u8>) -> Result {
-        let Some(name) = args.first() else {
+        if args.is_empty() {
             return Err(Failure::text("ERR Please specify at least one argument for this call"));
-        };
-        let command = command_of(name, || args.get(1).copied());
-        let command = command.filter(|command| !command.has(Flag::Internal));
+        }
+        let command = lookup(args).filter(|command| !command.has(Flag::Internal));
         let command =
             command.ok_or_else(|| Failure::text("ERR Unknown command called from script"))?;
         if !command.takes(args.len()) {
@@ -144,7 +135,7 @@ impl Host for Commands<'_, '_> {
     }
 
     fn is_permitted(&self, args: &[&[u8]]) -> Result<bool> {
-        match args.first().and_then(|name| command_of(name, || args.get(1).copied())) {
+        match lookup(args) {
             Some(command) if command.takes(args.len()) => {
                 Ok(self.scope.is_permitted(command, args))
             }

@@ -86,11 +86,9 @@ fn raised_failure(script: &[u8], error: &Value, line: Option<u32>) -> mlua::Resu
             return Ok(Failure::text(TOO_MUCH_MEMORY));
         }
         (Value::String(message), _) => {
-            let message = text(&message.as_bytes());
-            format!(
-                "ERR {}",
-                message.replace("attempt to modify a readonly", "Attempt to modify a readonly")
-            )
+            let message = text(&message.as_bytes())
+                .replace("attempt to modify a readonly", "Attempt to modify a readonly");
+            format!("ERR {message}")
         }
         (Value::Table(table), _) => match field(table, "err")? {
             Some(message) => text(&message.as_bytes()),
@@ -120,15 +118,8 @@ impl Interpreter {
         lua.set_memory_limit(MEMORY_BYTES_MAX)?;
         let checked = Rc::clone(&context);
         lua.set_interrupt(move |_| checked.check().map(|()| VmState::Continue));
-        Ok(Self {
-            lua,
-            runner,
-            globals,
-            names,
-            compiled: BTreeMap::new(),
-            compiled_bytes: 0,
-            context,
-        })
+        let compiled = BTreeMap::new();
+        Ok(Self { lua, runner, globals, names, compiled, compiled_bytes: 0, context })
     }
 
     fn compile(&mut self, source: &[u8]) -> mlua::Result<Function> {
@@ -148,10 +139,10 @@ impl Interpreter {
     /// Sets `KEYS` and `ARGV`.
     fn set_arguments(&self, values: [Value; 2]) -> mlua::Result<()> {
         self.globals.set_readonly(false);
-        let set =
-            self.names.iter().zip(values).try_for_each(|(name, it)| self.globals.raw_set(name, it));
+        let mut globals = self.names.iter().zip(values);
+        let result = globals.try_for_each(|(name, value)| self.globals.raw_set(name, value));
         self.globals.set_readonly(true);
-        set
+        result
     }
 }
 

@@ -93,13 +93,12 @@ fn unpack(call: &Call<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
         )));
     };
     let Some(rest) = bytes.get(offset..) else {
-        return Err(Error::runtime(format!(
-            "Start offset {offset} greater than input length {}.",
-            bytes.len()
-        )));
+        let message = format!("Start offset {offset} greater than input length {}.", bytes.len());
+        return Err(Error::runtime(message));
     };
-    let (mut input, mut values, unpacks_all) =
-        (Input { call, rest }, MultiValue::new(), limit == 0 && offset == 0);
+    let unpacks_all = limit == 0 && offset == 0;
+    let mut input = Input { call, rest };
+    let mut values = MultiValue::new();
     while !input.rest.is_empty() && (unpacks_all || values.len() < limit) {
         if values.len() == RESULT_COUNT_MAX {
             return Err(Error::runtime(
@@ -144,9 +143,8 @@ impl<'a> Input<'a> {
         }
         let number = match Marker::from_u8(self.array::<1>()?[0]) {
             Marker::Null => return Ok(Value::Nil),
-            marker @ (Marker::True | Marker::False) => {
-                return Ok(Value::Boolean(marker == Marker::True));
-            }
+            Marker::True => return Ok(Value::Boolean(true)),
+            Marker::False => return Ok(Value::Boolean(false)),
             Marker::FixPos(number) => number.into(),
             Marker::FixNeg(number) => number.into(),
             Marker::U8 => u8::from_be_bytes(self.array()?).into(),

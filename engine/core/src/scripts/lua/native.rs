@@ -21,7 +21,7 @@ const WRAPPER: &str = "
     local function checked(ok, ...) if ok then return ... end error((...), 3) end
     return function(native) return function(...) return checked(native(...)) end end";
 
-/// Creates native functions.
+/// Adds native functions to Lua libraries.
 #[derive(Clone)]
 pub(super) struct Natives {
     wrap: Function,
@@ -30,10 +30,8 @@ pub(super) struct Natives {
 
 impl Natives {
     pub(super) fn new(lua: &Lua, context: &Rc<Context>) -> Result<Self> {
-        Ok(Self {
-            wrap: lua.load(WRAPPER).set_name("=native").call(())?,
-            context: Rc::clone(context),
-        })
+        let wrap = lua.load(WRAPPER).set_name("=native").call(())?;
+        Ok(Self { wrap, context: Rc::clone(context) })
     }
 
     /// Sets `library[name]`.

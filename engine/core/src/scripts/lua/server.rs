@@ -24,6 +24,10 @@ pub(super) const GARBAGE_BYTES_MAX: usize = 4 << 20;
 const ARG_COUNT_MAX: usize = 4 * RESULT_COUNT_MAX;
 /// Maximum logged length of a `redis.log` message, in bytes.
 const LOG_BYTES_MAX: usize = 1 << 10;
+/// The largest input for which [`copy_in`] lifts the memory limit, in bytes.
+const UNCHECKED_BYTES_MAX: usize = 4 << 10;
+/// The capacity that the reply buffer keeps between commands, in bytes.
+const RETAINED_BYTES_MAX: usize = 4 << 10;
 
 // Set while a script runs.
 scoped_thread_local!(pub(super) static mut HOST: for<'a> &'a mut (dyn Host + 'a));
@@ -32,7 +36,7 @@ scoped_thread_local!(pub(super) static mut HOST: for<'a> &'a mut (dyn Host + 'a)
 /// wraps each allocation in a protected call, which costs more than a short script. The limit is
 /// therefore lifted for values that cannot reach it.
 pub(super) fn copy_in<T>(lua: &Lua, bytes: usize, make: impl FnOnce() -> Result<T>) -> Result<T> {
-    if bytes > 4 << 10 || lua.used_memory() > GARBAGE_BYTES_MAX {
+    if bytes > UNCHECKED_BYTES_MAX || lua.used_memory() > GARBAGE_BYTES_MAX {
         return make();
     }
     lua.set_memory_limit(0)?;
@@ -97,7 +101,7 @@ pub(super) fn call_function(lua: &Lua, context: Rc<Context>) -> Result<Function>
         let (value, bytes) =
             parse_reply(&out).ok().flatten().expect("a command writes one complete reply");
         out.clear();
-        out.shrink_to(4 << 10);
+        out.shrink_to(RETAINED_BYTES_MAX);
         buffer.set(out);
         let is_error = matches!(value, Value::Error(_));
         let converted = match value {
@@ -149,8 +153,8 @@ pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
     })?;
     natives.add(lua, &library, "acl_check_cmd", |call| {
         let checked = with_args(&call.arguments, |args| HOST.with(|host| host.is_permitted(args)));
-        let checked = checked.map_err(str::to_owned).and_then(|it| it.map_err(|it| it.to_string()));
-        checked.map_err(|error| Error::runtime(error.trim_start_matches("ERR ")))
+        let to_error = |message: &str| Error::runtime(message.trim_start_matches("ERR "));
+        checked.map_err(to_error)?.map_err(|failure| to_error(&failure.to_string()))
     })?;
     natives.add(lua, &library, "log", log)?;
     Ok(library)

@@ -1,15 +1,15 @@
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
-use gridkv_cluster::{ShardRange, TokenKey};
-use gridkv_storage::{Durability, Eviction, MemoryStorage, Options, Tombstones};
+use gridkv_cluster::ShardRange;
+use gridkv_storage::MemoryStorage;
 
 use crate::account::WorkBudget;
 use crate::clock::ManualClock;
 use crate::commands::scope::{TransactionScope, run_request};
 use crate::commands::table::find;
 use crate::error::Error;
+use crate::machine::tests::{store_options, token_key};
 use crate::resp::Protocol;
 use crate::shard::{Shard, ShardOptions};
 
@@ -18,31 +18,16 @@ const TOO_LARGE: &str = "-ERR the script needs too much memory|";
 
 /// Creates a shard whose clock advances only by `step` on each reading.
 fn shard(step: Duration) -> Shard {
-    let token_key = TokenKey::new([1; TokenKey::BYTES]);
-    let store = MemoryStorage::new(&Options {
-        range: ShardRange::new(0, 1),
-        token_key: token_key.clone(),
-        disk: None,
-        memory_bytes_max: None,
-        eviction: Eviction::Refuse,
-        tombstones: Tombstones::Drop,
-        seed: 0,
-    });
-    let options = ShardOptions {
-        token_key,
-        durability: Durability::Commit,
-        value_bytes_max: 16 << 20,
-        longest_value: Arc::default(),
-        changed: Rc::default(),
-    };
+    let store = MemoryStorage::new(&store_options(ShardRange::new(0, 1)));
+    let options = ShardOptions::new(token_key(), 16 << 20);
     let clock = Rc::new(ManualClock { step, ..ManualClock::default() });
     Shard::new(0, 1, Box::new(store), options, WorkBudget::new(clock))
 }
 
 /// Runs a request, and returns its reply in the notation of `cases.txt`.
 fn send(shard: &mut Shard, protocol: Protocol, words: &[&str]) -> String {
-    let (words, mut out): (Vec<&[u8]>, _) =
-        (words.iter().map(|it| it.as_bytes()).collect(), Vec::new());
+    let words: Vec<&[u8]> = words.iter().map(|it| it.as_bytes()).collect();
+    let mut out = Vec::new();
     let command = find(words[0]).unwrap();
     let run = |shard: &mut Shard| {
         run_request(command, &words, &mut TransactionScope::shard(shard), protocol, &mut out)
@@ -169,11 +154,8 @@ fn library_output_is_bounded() {
     let mut shard = shard(Duration::ZERO);
     let setup = "local s = ('x'):rep(2^20) local t = {} for i = 1, 100 do t[i] = s end";
     for call in ["cjson.encode, t", "cmsgpack.pack, t", "struct.pack, ('s'):rep(100), unpack(t)"] {
-        assert_eq!(
-            eval(&mut shard, &format!("{setup} pcall({call}) return 1"), 0),
-            TOO_LARGE,
-            "{call}"
-        );
+        let script = format!("{setup} pcall({call}) return 1");
+        assert_eq!(eval(&mut shard, &script, 0), TOO_LARGE, "{call}");
     }
     assert_eq!(eval(&mut shard, &format!("{setup} return t"), 0), TOO_LARGE);
 }

@@ -43,16 +43,16 @@ pub(super) fn to_lua(lua: &Lua, value: Value, context: &Context) -> Result<LuaVa
         }
         Value::Array(values) | Value::Push(values) => {
             let table = lua.create_table_with_capacity(values.len(), 0)?;
-            (1..)
-                .zip(values)
-                .try_for_each(|(index, value)| table.raw_seti(index, convert(value)?))?;
+            for (index, value) in (1..).zip(values) {
+                table.raw_seti(index, convert(value)?)?;
+            }
             Ok(LuaValue::Table(table))
         }
         Value::Map(pairs) => {
             let table = lua.create_table()?;
-            pairs
-                .into_iter()
-                .try_for_each(|(key, value)| table.raw_set(convert(key)?, convert(value)?))?;
+            for (key, value) in pairs {
+                table.raw_set(convert(key)?, convert(value)?)?;
+            }
             tagged(lua, "map", table)
         }
         Value::Set(members) => {
@@ -94,13 +94,11 @@ pub(super) fn write(
 
 /// Writes a table that represents a single value. Returns false for any other table.
 fn write_scalar(reply: &mut Reply<'_>, table: &Table, context: &Context) -> Result<bool> {
-    let single_line = |text: &LuaString| {
+    let single_line = |text: &LuaString| -> Result<Vec<u8>> {
         let text = text.as_bytes();
         context.count_output(text.len())?;
         let line = text.iter().take_while(|byte| **byte != 0);
-        Ok::<Vec<u8>, Error>(
-            line.map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte }).collect(),
-        )
+        Ok(line.map(|byte| if b"\r\n".contains(byte) { b' ' } else { *byte }).collect())
     };
     let mut write_line =
         |kind: &[u8], text: &[u8]| reply.buffer().extend([kind, text, b"\r\n"].concat());

@@ -13,11 +13,9 @@ use gridkv_net::tls;
 
 use super::{flag, required};
 
-/// Maximum size of a response, in bytes.
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
-/// Timeout for a GET.
 const GET_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a POST, which may start a long operation.
+/// A POST may start a long operation.
 const POST_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// A connection to a node, with or without TLS.
@@ -25,12 +23,8 @@ pub(super) trait NodeStream: Read + Write {}
 
 impl<T: Read + Write> NodeStream for T {}
 
-/// Connects to `[USER@]HOST:PORT`, using TLS if it is prefixed with `scheme`, or to
+/// Connects to `[USER@]HOST:PORT`, using TLS if it is prefixed with `tls_scheme`, or to
 /// `[USER@]unix:PATH`. Returns the user and the connection.
-///
-/// # Errors
-///
-/// Returns a one-line message.
 pub(super) fn connect<'a>(
     address: &'a str,
     scheme: &str,
@@ -74,10 +68,6 @@ pub(super) fn admin_flags() -> [Arg; 2] {
 }
 
 /// Returns the admin address of the node named on the command line.
-///
-/// # Errors
-///
-/// Returns a one-line message.
 pub(super) fn admin_address(matches: &ArgMatches) -> Result<String, String> {
     let is_given = |name| matches.value_source(name) == Some(ValueSource::CommandLine);
     if is_given("admin") || !is_given("node") {
@@ -98,10 +88,9 @@ pub(super) fn admin_address(matches: &ArgMatches) -> Result<String, String> {
 /// Returns the address at which this machine can reach a port that is `bound` on the host of
 /// `node_address`.
 fn reachable_address(bound: SocketAddr, node_address: &str) -> Result<String, String> {
-    let Some((host, _)) =
-        node_address.rsplit_once(':').filter(|_| !node_address.starts_with("unix:"))
-    else {
-        return Ok(bound.to_string());
+    let host = match node_address.rsplit_once(':') {
+        Some((host, _)) if !node_address.starts_with("unix:") => host,
+        _ => return Ok(bound.to_string()),
     };
     let ips: Vec<IpAddr> =
         node_address.to_socket_addrs().into_iter().flatten().map(|it| it.ip()).collect();
@@ -112,28 +101,23 @@ fn reachable_address(bound: SocketAddr, node_address: &str) -> Result<String, St
     let is_local = ips.iter().any(|ip| TcpListener::bind((*ip, 0)).is_ok());
     if bound.ip().is_loopback() && !is_local {
         return Err(format!(
-            "the admin port of {node_address} listens only on {bound}; run this command on that machine"
+            "the admin port of {node_address} listens only on {bound}; run this command on that \
+             machine"
         ));
     }
     Ok(bound.to_string())
 }
 
 /// Sends a GET or POST request to the node's admin port and returns the response body.
-///
-/// # Errors
-///
-/// Returns a one-line message.
 pub(super) fn send_request(address: &str, method: &str, target: &str) -> Result<String, String> {
     let timeout = if method == "GET" { GET_TIMEOUT } else { POST_TIMEOUT };
     let (user, mut stream) = connect(address, "https://", Some(timeout))?;
     let io_error = |error: std::io::Error| format!("{address} did not respond: {error}");
-    let authorization = std::env::var("GRIDKV_PASSWORD").map_or_else(
-        |_| String::new(),
-        |password| {
-            let credentials = format!("{user}:{password}");
-            format!("Authorization: Basic {}\r\n", BASE64_STANDARD.encode(credentials))
-        },
-    );
+    let mut authorization = String::new();
+    if let Ok(password) = std::env::var("GRIDKV_PASSWORD") {
+        let credentials = BASE64_STANDARD.encode(format!("{user}:{password}"));
+        authorization = format!("Authorization: Basic {credentials}\r\n");
+    }
     let request = format!(
         "{method} {target} HTTP/1.1\r\nHost: gridkv\r\n{authorization}Connection: close\r\n\r\n"
     );
@@ -163,10 +147,8 @@ mod tests {
             ("127.0.0.1:2", "unix:/run/socket", Some("127.0.0.1:2")),
             ("127.0.0.1:2", "192.0.2.77:1", None),
         ] {
-            assert_eq!(
-                reachable_address(bound.parse().unwrap(), node_address).ok().as_deref(),
-                expected
-            );
+            let address = reachable_address(bound.parse().unwrap(), node_address);
+            assert_eq!(address.ok().as_deref(), expected);
         }
     }
 }

@@ -10,25 +10,25 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{ArgMatches, Command};
 use gridkv_cluster::topology::consensus::persisted_token_secret;
 use gridkv_storage::directory::{Directory, TOPOLOGY};
 use gridkv_storage::file::{Damage, OfflineError, ShardReport, check_shard, has_only_logs};
 use serde_json::{Value, json};
 
-use super::{describe, flag, format_bytes, print_line, required};
+use super::{describe, flag, format_bytes, print_line, required, switch};
 
 const DAMAGED: u8 = 1;
 const UNREADABLE: u8 = 2;
 
 pub(super) fn command() -> Command {
-    let json = Arg::new("json").long("json").action(ArgAction::SetTrue);
+    let data = flag("data", "DIR", "the directory, which must not be in use by a node");
+    let about =
+        "verifies a data directory or snapshot (exit status 0: intact, 1: damaged, 2: unreadable)";
     Command::new("check")
-        .about(
-            "verifies a data directory or snapshot (exit status 0: intact, 1: damaged, 2: unreadable)",
-        )
-        .arg(flag("data", "DIR", "the directory, which must not be in use by a node").required(true))
-        .arg(json.help("prints one JSON object"))
+        .about(about)
+        .arg(data.required(true))
+        .arg(switch("json", "prints one JSON object"))
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
@@ -46,11 +46,11 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
     } else {
         as_text(&reports).iter().for_each(|line| print_line(line));
     }
-    if reports.iter().all(|report| report.damages.is_empty()) {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::from(DAMAGED)
-    }
+    if is_intact(&reports) { ExitCode::SUCCESS } else { ExitCode::from(DAMAGED) }
+}
+
+fn is_intact(reports: &[ShardReport]) -> bool {
+    reports.iter().all(|report| report.damages.is_empty())
 }
 
 fn open(path: &Path) -> Result<Directory, String> {
@@ -91,12 +91,9 @@ fn check(directory: &Directory) -> Result<Vec<ShardReport>, String> {
         let check = |shards: &[u16]| {
             shards.iter().map(|shard| check_shard(directory, *shard)).collect::<Result<Vec<_>, _>>()
         };
-        let threads: Vec<_> = shards
-            .chunks(shards_per_thread)
-            .map(|shards| scope.spawn(move || check(shards)))
-            .collect();
-        let joined = threads.into_iter().map(|it| it.join().expect("checking does not panic"));
-        joined.collect()
+        let chunks = shards.chunks(shards_per_thread);
+        let threads: Vec<_> = chunks.map(|shards| scope.spawn(move || check(shards))).collect();
+        threads.into_iter().map(|it| it.join().expect("checking does not panic")).collect()
     });
     reports.map(|reports| reports.concat()).map_err(|error| describe(&error))
 }
@@ -122,8 +119,8 @@ fn as_text(reports: &[ShardReport]) -> Vec<String> {
     lines.push(match damage_count {
         0 => format!("intact: {key_count} keys in {} shards", reports.len()),
         count => format!(
-            "DAMAGED: {count} locations, {key_count} keys are readable; restore a snapshot into a new \
-             directory, or continue without the lost records"
+            "DAMAGED: {count} locations, {key_count} keys are readable; restore a snapshot into a \
+             new directory, or continue without the lost records"
         ),
     });
     lines
@@ -146,21 +143,19 @@ fn describe_damage(shard: u16, damage: &Damage) -> String {
 }
 
 fn as_json(reports: &[ShardReport]) -> Value {
-    let damage = |it: &Damage| {
+    let damage = |damage: &Damage| {
+        let Damage { file, segment, offset, bytes, what } = damage;
+        json!({ "file": file, "segment": segment, "offset": offset, "bytes": bytes, "what": what })
+    };
+    let shard = |report: &ShardReport| {
         json!({
-            "file": it.file, "segment": it.segment, "offset": it.offset, "bytes": it.bytes,
-            "what": it.what,
+            "shard": report.shard, "segments": report.segment_count,
+            "records": report.record_count, "keys": report.key_count,
+            "payload_bytes": report.payload_bytes, "live_bytes": report.live_bytes,
+            "disk_bytes": report.disk_bytes, "torn_bytes": report.torn_bytes,
+            "version_max": report.version_max.to_string(),
+            "damages": report.damages.iter().map(damage).collect::<Vec<_>>(),
         })
     };
-    let shard = |it: &ShardReport| {
-        json!({
-            "shard": it.shard, "segments": it.segment_count, "records": it.record_count,
-            "keys": it.key_count, "payload_bytes": it.payload_bytes, "live_bytes": it.live_bytes,
-            "disk_bytes": it.disk_bytes, "torn_bytes": it.torn_bytes,
-            "version_max": it.version_max.to_string(),
-            "damages": it.damages.iter().map(damage).collect::<Vec<_>>(),
-        })
-    };
-    let is_intact = reports.iter().all(|report| report.damages.is_empty());
-    json!({ "sound": is_intact, "shards": reports.iter().map(shard).collect::<Vec<_>>() })
+    json!({ "sound": is_intact(reports), "shards": reports.iter().map(shard).collect::<Vec<_>>() })
 }

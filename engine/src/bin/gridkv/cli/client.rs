@@ -20,45 +20,37 @@ use rustyline::validate::Validator;
 use rustyline::{Config, Context, Editor, Helper};
 
 use super::admin::{NodeStream, connect, node_flag};
-use super::{flag, print_line};
+use super::{flag, optional, print_line, required};
 
 /// The consistency levels accepted by `GRIDKV CONSISTENCY` and `GRIDKV WITH`.
 const LEVELS: [&str; 4] = ["one", "quorum", "all", "linearizable"];
 /// Lines that contain one of these words may contain a password and are excluded from the history.
 const SENSITIVE_WORDS: [&str; 4] = ["auth", "hello", "acl", "requirepass"];
 const HISTORY_FILE: &str = ".gridkv_history";
+const HISTORY_LINES_MAX: usize = 1_000;
 const CHUNK_BYTES: usize = 16 << 10;
 
 pub(super) fn command() -> Command {
+    let command = Arg::new("command").value_name("COMMAND").num_args(0..).trailing_var_arg(true);
     Command::new("cli")
         .about("sends a command to a node, or opens an interactive prompt")
         .arg(node_flag())
         .arg(flag("level", "LEVEL", "the consistency level of the commands").value_parser(LEVELS))
         .arg(
-            Arg::new("command")
-                .value_name("COMMAND")
-                .num_args(0..)
-                .trailing_var_arg(true)
-                .help("the command to send; without one, commands are read from standard input"),
+            command.help("the command to send; without one, commands are read from standard input"),
         )
 }
 
-pub(super) fn run(matches: &ArgMatches) -> ExitCode {
-    let address = super::required(matches, "node");
-    let level = matches.get_one::<String>("level").map(String::as_str);
+pub(super) fn run(matches: &ArgMatches) -> Result<ExitCode, String> {
+    let address = required(matches, "node");
     let args: Vec<&String> = matches.get_many("command").into_iter().flatten().collect();
-    let result = Connection::open(address, level).and_then(|connection| {
-        if !args.is_empty() {
-            return connection.run_one(&args);
-        }
-        if std::io::stdin().is_terminal() {
-            return connection.run_interactive(address);
-        }
+    let connection = Connection::open(address, optional(matches, "level"))?;
+    if !args.is_empty() {
+        connection.run_one(&args)
+    } else if std::io::stdin().is_terminal() {
+        connection.run_interactive(address)
+    } else {
         connection.run_stdin()
-    });
-    match result {
-        Ok(status) => status,
-        Err(problem) => crate::fail(&problem),
     }
 }
 
@@ -97,12 +89,8 @@ impl Connection {
         let mut bytes = Vec::new();
         let args: Vec<&[u8]> = args.iter().map(AsRef::as_ref).collect();
         encode_command(&mut bytes, &args);
-        self.send(&bytes)?;
+        self.stream.write_all(&bytes).map_err(|error| format!("connection failed: {error}"))?;
         self.reply()
-    }
-
-    fn send(&mut self, bytes: &[u8]) -> Result<(), String> {
-        self.stream.write_all(bytes).map_err(|error| format!("connection failed: {error}"))
     }
 
     fn reply(&mut self) -> Result<Value, String> {
@@ -125,11 +113,9 @@ impl Connection {
     fn run_one(mut self, args: &[&String]) -> Result<ExitCode, String> {
         let reply = self.call(args)?;
         print_line(&format_reply(&reply));
-        let mut is_finished = !is_subscription(args[0].as_bytes());
-        while !is_finished {
-            match self.reply() {
-                Ok(message) => print_line(&format_reply(&message)),
-                Err(_) => is_finished = true,
+        if is_subscription(args[0].as_bytes()) {
+            while let Ok(message) = self.reply() {
+                print_line(&format_reply(&message));
             }
         }
         let has_failed = matches!(reply, Value::Error(_));
@@ -155,7 +141,6 @@ impl Connection {
         Ok(reply)
     }
 
-    /// Runs each line of standard input.
     fn run_stdin(mut self) -> Result<ExitCode, String> {
         let mut status = ExitCode::SUCCESS;
         for line in std::io::stdin().lock().lines() {
@@ -170,7 +155,6 @@ impl Connection {
         Ok(status)
     }
 
-    /// Runs the interactive prompt.
     fn run_interactive(mut self, address: &str) -> Result<ExitCode, String> {
         let mut names: Vec<String> = match self.call(&["COMMAND", "LIST"]) {
             Ok(Value::Array(names)) => names.iter().filter_map(command_name).collect(),
@@ -178,7 +162,7 @@ impl Connection {
             _ => Vec::new(),
         };
         names.sort_unstable();
-        let config = Config::builder().auto_add_history(false).max_history_size(1_000);
+        let config = Config::builder().auto_add_history(false).max_history_size(HISTORY_LINES_MAX);
         let config = config.map_err(|error| error.to_string())?.build();
         let mut editor: Editor<CommandNames, _> =
             Editor::with_config(config).map_err(|error| error.to_string())?;
@@ -223,10 +207,7 @@ fn is_subscription(name: &[u8]) -> bool {
 /// Returns true if the line may contain a password.
 fn is_secret(line: &str) -> bool {
     let Ok(args) = split_arguments(line) else { return true };
-    let is_secret = |argument: &Vec<u8>| {
-        SENSITIVE_WORDS.iter().any(|secret| argument.eq_ignore_ascii_case(secret.as_bytes()))
-    };
-    args.iter().any(is_secret)
+    args.iter().any(|arg| SENSITIVE_WORDS.iter().any(|it| arg.eq_ignore_ascii_case(it.as_bytes())))
 }
 
 /// Splits a line into arguments and removes their quotes.
@@ -368,16 +349,9 @@ mod tests {
 
     #[test]
     fn line_is_split_like_an_inline_command() {
-        let args = |line| {
-            split_arguments(line)
-                .map(|it| it.iter().map(|it| it.escape_ascii().to_string()).collect())
-        };
-        assert_eq!(
-            args("SET a \"x y\""),
-            Ok(vec!["SET".to_owned(), "a".to_owned(), "x y".to_owned()])
-        );
-        assert_eq!(args("*2"), Ok(vec!["*2".to_owned()]));
-        assert!(args("GET \"a").is_err());
+        assert_eq!(split_arguments("SET a \"x y\"").unwrap(), [&b"SET"[..], b"a", b"x y"]);
+        assert_eq!(split_arguments("*2").unwrap(), [b"*2"]);
+        assert!(split_arguments("GET \"a").is_err());
     }
 
     #[test]
@@ -385,7 +359,7 @@ mod tests {
         let args = CommandNames(vec!["GET".to_owned(), "GETDEL".to_owned(), "SET".to_owned()]);
         let history = rustyline::history::MemHistory::new();
         let context = Context::new(&history);
-        let complete = |line: &str| args.complete(line, line.len(), &context).expect("it can");
+        let complete = |line: &str| args.complete(line, line.len(), &context).unwrap();
         assert_eq!(complete("ge"), (0, vec!["GET".to_owned(), "GETDEL".to_owned()]));
         assert_eq!(complete("gridkv with li"), (12, vec!["linearizable".to_owned()]));
     }

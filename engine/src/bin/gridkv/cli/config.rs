@@ -3,24 +3,18 @@
 use std::fmt::Write as _;
 use std::process::ExitCode;
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{ArgMatches, Command};
 use gridkv::{Config, OPTIONS};
 
-use super::print_line;
+use super::{print_line, switch};
 
 /// Adds the subcommand's flags to a command that already has all configuration options.
 pub(crate) fn command(command: Command) -> Command {
-    let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
+    let init = "prints a configuration file with every option, its default and its description";
     command
         .about("prints the effective configuration")
-        .arg(
-            flag("check").help("only validates the configuration (exit status 1 if it is invalid)"),
-        )
-        .arg(
-            flag("init").help(
-                "prints a configuration file with every option, its default and its description",
-            ),
-        )
+        .arg(switch("check", "only validates the configuration (exit status 1 if it is invalid)"))
+        .arg(switch("init", init))
 }
 
 /// Runs the subcommand. The configuration has already been read and validated.
@@ -29,11 +23,8 @@ pub(crate) fn run(config: &Config, matches: &ArgMatches) -> ExitCode {
         if let Err(error) = config.check_files() {
             return crate::fail(&super::describe(&error));
         }
-        let file = config.file.as_ref();
-        print_line(&format!(
-            "{}: ok",
-            file.map_or_else(|| "configuration".into(), |file| file.to_string_lossy())
-        ));
+        let file = config.file.as_ref().map(|file| file.to_string_lossy());
+        print_line(&format!("{}: ok", file.as_deref().unwrap_or("configuration")));
     } else if matches.get_flag("init") {
         print_line(template().trim_end());
     } else {
@@ -67,7 +58,6 @@ fn template() -> String {
 mod tests {
     use super::*;
 
-    /// Parsing the template with its options uncommented yields the defaults.
     #[test]
     fn sample_file_gives_the_defaults() {
         let template = template();

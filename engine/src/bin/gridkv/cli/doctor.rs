@@ -3,7 +3,7 @@
 
 use std::fmt::Display;
 use std::net::{SocketAddr, TcpListener};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, ExitCode};
 
 use gridkv::storage::disk::{ProbeResult, probe};
@@ -17,48 +17,38 @@ const SYNC_MICROS_MAX: u128 = 5_000;
 /// Lowest free disk space that is reported as ok, in bytes.
 const SPACE_BYTES_MIN: u64 = 1 << 30;
 
-/// The result of one check. Only [`Finding::Failure`] prevents a node from starting.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Finding {
-    Pass,
-    /// The node can run, but not optimally.
-    Warning,
-    /// The node cannot start.
-    Failure,
-}
-
-/// The worst finding so far.
+/// Prints the result of each check.
+#[derive(Default)]
 struct Report {
-    worst: Finding,
+    has_failed: bool,
 }
 
 impl Report {
-    /// Prints one finding, followed by `remedy` if that is not empty.
-    fn add(&mut self, finding: Finding, subject: impl Display, remedy: &str) {
-        let mark = match finding {
-            Finding::Pass => "ok   ",
-            Finding::Warning => "warn ",
-            Finding::Failure => "ERROR",
-        };
-        let separator = if remedy.is_empty() { "" } else { ": " };
-        print_line(&format!("{mark}  {subject}{separator}{remedy}"));
-        if finding == Finding::Failure || self.worst == Finding::Pass {
-            self.worst = finding;
-        }
+    fn pass(&self, subject: impl Display) {
+        print_line(&format!("ok     {subject}"));
     }
 
-    /// Reports a pass if `passed` is true, and otherwise the given finding with its remedy.
-    fn check(&mut self, passed: bool, severity: Finding, subject: impl Display, remedy: &str) {
-        let (finding, remedy) = if passed { (Finding::Pass, "") } else { (severity, remedy) };
-        self.add(finding, subject, remedy);
+    /// Reports that the node can run, but not optimally.
+    fn warn(&self, subject: impl Display, remedy: impl Display) {
+        print_line(&format!("warn   {subject}: {remedy}"));
+    }
+
+    /// Reports that the node cannot start.
+    fn fail(&mut self, subject: impl Display, remedy: impl Display) {
+        print_line(&format!("ERROR  {subject}: {remedy}"));
+        self.has_failed = true;
+    }
+
+    fn pass_or_warn(&self, has_passed: bool, subject: impl Display, remedy: impl Display) {
+        if has_passed { self.pass(subject) } else { self.warn(subject, remedy) }
     }
 }
 
 pub(crate) fn run(config: &Config) -> ExitCode {
-    let mut report = Report { worst: Finding::Pass };
+    let mut report = Report::default();
     check_kernel(&mut report, config);
-    check_limits(&mut report, config);
-    check_memory(&mut report, config);
+    check_limits(&report, config);
+    check_memory(&report, config);
     if config.storage != "memory" {
         check_disk(&mut report, &config.data);
     }
@@ -72,20 +62,16 @@ pub(crate) fn run(config: &Config) -> ExitCode {
     for (option, address) in listen.chain(others) {
         check_address(&mut report, option, address);
     }
-    check_clock(&mut report, config);
+    check_clock(&report, config);
     if let Err(error) = config.check_files() {
-        report.add(
-            Finding::Failure,
-            "cannot use the ACL file or a certificate file",
-            &error.to_string(),
-        );
+        report.fail("cannot use the ACL file or a certificate file", error);
     }
-    if report.worst == Finding::Failure { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+    if report.has_failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
 fn check_kernel(report: &mut Report, config: &Config) {
     let name = rustix::system::uname();
-    report.add(Finding::Pass, format!("Linux {}", name.release().to_string_lossy()), "");
+    report.pass(format!("Linux {}", name.release().to_string_lossy()));
     let start = |runtime| -> Result<(), Box<dyn std::error::Error>> {
         Ok(Engine::builder().storage("memory").set("runtime", runtime)?.open()?.shutdown()?)
     };
@@ -93,38 +79,30 @@ fn check_kernel(report: &mut Report, config: &Config) {
         "io_uring would save two system calls per request and a thread switch per disk write";
     match (start("io_uring"), config.runtime) {
         (Ok(()), Some(RuntimeKind::Portable)) => {
-            report.add(
-                Finding::Warning,
-                "runtime = portable, although io_uring is available",
-                benefit,
-            );
+            report.warn("runtime = portable, although io_uring is available", benefit);
         }
-        (Ok(()), _) => report.add(Finding::Pass, "io_uring works", ""),
+        (Ok(()), _) => report.pass("io_uring works"),
         (Err(uring_error), runtime)
             if runtime != Some(RuntimeKind::IoUring) && start("portable").is_ok() =>
         {
-            report.add(
-                Finding::Warning,
-                "falling back to epoll and threads",
-                &format!("{benefit}. {uring_error}"),
-            );
+            report.warn("falling back to epoll and threads", format!("{benefit}. {uring_error}"));
         }
-        (Err(error), _) => report.add(Finding::Failure, "cannot start a core", &error.to_string()),
+        (Err(error), _) => report.fail("cannot start a core", error),
     }
     let cpus = std::thread::available_parallelism().map_or(1, usize::from);
-    report.add(Finding::Pass, format!("available CPUs: {cpus}"), "");
+    report.pass(format!("available CPUs: {cpus}"));
 }
 
-fn check_limits(report: &mut Report, config: &Config) {
-    let needed = config.max_clients as u64 + 1_024;
+fn check_limits(report: &Report, config: &Config) {
+    let needed = config.max_clients as u64 + crate::RESERVED_DESCRIPTORS;
     // The node raises the soft limit on its own, so only the hard limit matters.
     let allowed = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
     let remedy = format!(
-        "max_clients = {} needs {needed}; raise the limit (ulimit -Hn, LimitNOFILE) or lower max_clients",
+        "max_clients = {} needs {needed}; raise the limit (ulimit -Hn, LimitNOFILE) or lower \
+         max_clients",
         config.max_clients
     );
-    let subject = format!("open file limit: {allowed}");
-    report.check(allowed >= needed, Finding::Warning, subject, &remedy);
+    report.pass_or_warn(allowed >= needed, format!("open file limit: {allowed}"), remedy);
 }
 
 /// Returns the memory available to this process in bytes: the machine's total or the cgroup limit,
@@ -138,75 +116,69 @@ pub(super) fn allowed_memory_bytes() -> Option<u64> {
     Some(cgroup_limit.map_or(total, |limit| limit.min(total)))
 }
 
-fn check_memory(report: &mut Report, config: &Config) {
+fn check_memory(report: &Report, config: &Config) {
     let Some(allowed) = allowed_memory_bytes() else { return };
     let subject = format!("available memory: {}", format_bytes(allowed));
     match config.max_memory {
         None if config.storage == "memory" => {
-            report.add(Finding::Warning, subject, "without max_memory, the node can use all of it");
+            report.warn(subject, "without max_memory, the node can use all of it");
         }
         Some(limit) if limit > allowed / 10 * 9 => {
             let remedy = format!(
                 "max_memory = {} leaves too little memory for client connections",
                 format_bytes(limit)
             );
-            report.add(Finding::Warning, subject, &remedy);
+            report.warn(subject, remedy);
         }
-        _ => report.add(Finding::Pass, subject, ""),
+        _ => report.pass(subject),
     }
 }
 
 fn check_disk(report: &mut Report, data: &Path) {
     let absolute_path = std::path::absolute(data).unwrap_or_else(|_| data.to_owned());
     // The node creates the directory at startup, so check its nearest existing ancestor.
-    let Some(directory) = absolute_path.ancestors().find(|it| it.is_dir()).map(PathBuf::from)
-    else {
-        return;
-    };
+    let Some(directory) = absolute_path.ancestors().find(|it| it.is_dir()) else { return };
     let name = directory.display();
-    match probe(&directory) {
+    match probe(directory) {
         Ok(ProbeResult { took: None, .. }) => {
-            let remedy = "the node will serve reads and deletions, and reject other writes until space is freed";
-            report.add(Finding::Warning, format!("{name} is full"), remedy);
+            let remedy = "the node will serve reads and deletions, and reject other writes until \
+                          space is freed";
+            report.warn(format!("{name} is full"), remedy);
         }
         Ok(ProbeResult { took: Some(took), method }) => {
             let micros = took.as_micros();
             let subject = format!("a durable write in {name} takes {micros} us ({method:?})");
             let remedy =
                 "every write waits this long; use a faster disk or durability = interval:1s";
-            report.check(micros <= SYNC_MICROS_MAX, Finding::Warning, subject, remedy);
+            report.pass_or_warn(micros <= SYNC_MICROS_MAX, subject, remedy);
         }
         Err(error) => {
             let remedy =
                 format!("{error}; the user that runs the node needs write permission there");
-            report.add(Finding::Failure, format!("cannot create a file in {name}"), &remedy);
+            report.fail(format!("cannot create a file in {name}"), remedy);
         }
     }
-    if let Ok(space) = rustix::fs::statvfs(&directory) {
+    if let Ok(space) = rustix::fs::statvfs(directory) {
         let free = space.f_bavail * space.f_frsize;
         let subject = format!("free space in {name}: {}", format_bytes(free));
-        report.check(
-            free >= SPACE_BYTES_MIN,
-            Finding::Warning,
-            subject,
-            "writes are rejected when the disk is full",
-        );
+        let remedy = "writes are rejected when the disk is full";
+        report.pass_or_warn(free >= SPACE_BYTES_MIN, subject, remedy);
     }
 }
 
 fn check_address(report: &mut Report, option: &str, address: SocketAddr) {
     match TcpListener::bind(address) {
-        Ok(_) => report.add(Finding::Pass, format!("{option} = {address} is free"), ""),
+        Ok(_) => report.pass(format!("{option} = {address} is free")),
         Err(error) => {
             let remedy = format!("{error}; is a node already running?");
-            report.add(Finding::Failure, format!("cannot listen on {option} = {address}"), &remedy);
+            report.fail(format!("cannot listen on {option} = {address}"), remedy);
         }
     }
 }
 
 /// Checks clock synchronization. A node whose clock skew exceeds `max_clock_drift` cannot be a
 /// member.
-fn check_clock(report: &mut Report, config: &Config) {
+fn check_clock(report: &Report, config: &Config) {
     if config.cluster.address.is_none() {
         return;
     }
@@ -214,14 +186,8 @@ fn check_clock(report: &mut Report, config: &Config) {
     let query_result = command.args(["show", "--property", "NTPSynchronized", "--value"]).output();
     let remedy = "cluster nodes need synchronised clocks; run chrony or systemd-timesyncd";
     match query_result.map(|it| it.stdout) {
-        Ok(text) if text.starts_with(b"yes") => {
-            report.add(Finding::Pass, "the clock is synchronised", "");
-        }
-        Ok(text) if text.starts_with(b"no") => {
-            report.add(Finding::Warning, "the clock is not synchronised", remedy);
-        }
-        _ => {
-            report.add(Finding::Warning, "cannot determine if the clock is synchronised", remedy);
-        }
+        Ok(text) if text.starts_with(b"yes") => report.pass("the clock is synchronised"),
+        Ok(text) if text.starts_with(b"no") => report.warn("the clock is not synchronised", remedy),
+        _ => report.warn("cannot determine if the clock is synchronised", remedy),
     }
 }

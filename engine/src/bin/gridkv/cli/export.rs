@@ -3,7 +3,6 @@
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Read, Write};
-use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command};
 use gridkv::WallTime;
@@ -18,6 +17,7 @@ use super::{format_bytes, print_line, required};
 const MARKER_BYTES: usize = 40;
 /// Maximum length of the first line of the reply.
 const LINE_BYTES_MAX: usize = 1 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 pub(super) fn command() -> Command {
     Command::new("export")
@@ -26,26 +26,23 @@ pub(super) fn command() -> Command {
         .arg(node_flag())
 }
 
-pub(super) fn run(matches: &ArgMatches) -> ExitCode {
+pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
     let file = required(matches, "file");
-    match export(file, required(matches, "node")) {
-        Ok(Exported { count, bytes, expiring_count }) => {
-            print_line(&format!("{count} keys were written to {file} ({})", format_bytes(bytes)));
-            if expiring_count > 0 {
-                print_line(&format!(
-                    "{expiring_count} hashes have field expiry times, which `gridkv import` preserves but Redis and Valkey ignore"
-                ));
-            }
-            ExitCode::SUCCESS
-        }
-        Err(problem) => crate::fail(&problem),
+    let Exported { count, bytes, expiring_count } = export(file, required(matches, "node"))?;
+    print_line(&format!("{count} keys were written to {file} ({})", format_bytes(bytes)));
+    if expiring_count > 0 {
+        print_line(&format!(
+            "{expiring_count} hashes have field expiry times, which `gridkv import` preserves but \
+             Redis and Valkey ignore"
+        ));
     }
+    Ok(())
 }
 
-/// Totals of an export: keys, file size in bytes, and hashes with expiring fields.
 struct Exported {
     count: usize,
     bytes: u64,
+    /// Number of hashes with expiring fields.
     expiring_count: usize,
 }
 
@@ -69,7 +66,7 @@ fn export_to(temp_path: &str, from: &str) -> Result<Exported, String> {
     let read_error = |error: std::io::Error| format!("{from}: {error}");
     let file_error = |error: std::io::Error| format!("{temp_path}: {error}");
     stream.write_all(b"*1\r\n$4\r\nSYNC\r\n").map_err(read_error)?;
-    let mut input = BufReader::with_capacity(256 << 10, stream);
+    let mut input = BufReader::with_capacity(CHUNK_BYTES, stream);
     let mut line = Vec::new();
     while line.last() != Some(&b'\n') {
         let mut byte = [0];
@@ -87,7 +84,9 @@ fn export_to(temp_path: &str, from: &str) -> Result<Exported, String> {
     })?;
     let mut file = BufWriter::new(File::create(temp_path).map_err(file_error)?);
     // Hold back the last bytes, because they may be the EOF marker.
-    let (mut pending, mut chunk, mut bytes) = (Vec::new(), vec![0; 256 << 10], 0);
+    let mut pending = Vec::new();
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut bytes = 0;
     while pending != marker {
         let len = input.read(&mut chunk).map_err(read_error)?;
         if len == 0 {

@@ -2,23 +2,21 @@
 //! command-line definition.
 
 use std::io::Write;
-use std::process::ExitCode;
 
 use clap::{Arg, ArgMatches, Command, value_parser};
 use clap_complete::Shell;
 
-/// The last section of the manual page.
 const MANUAL_END: &str = "\
 Run a cache: gridkv --storage cache --max-memory 4GiB
 
 Add a node to a cluster: gridkv --cluster 10.0.0.2:7380 --join 10.0.0.1:7380
 
-The packaged service reads /etc/gridkv/gridkv.toml and stores its data in /var/lib/gridkv. The manual's chapters \
-are in /usr/share/doc/gridkv.
+The packaged service reads /etc/gridkv/gridkv.toml and stores its data in /var/lib/gridkv. The \
+manual's chapters are in /usr/share/doc/gridkv.
 
 A node exits with status 0 after SIGTERM, and with status 1 if it cannot start or fails.";
 
-pub(super) fn commands() -> impl Iterator<Item = Command> {
+pub(super) fn commands() -> [Command; 2] {
     let shell = Arg::new("shell").required(true).value_name("SHELL");
     let completions = Command::new("completions")
         .about("prints a completion script for a shell")
@@ -28,25 +26,23 @@ pub(super) fn commands() -> impl Iterator<Item = Command> {
             .value_name("DIR")
             .help("writes the page to this directory instead, with one page per subcommand"),
     );
-    [completions, man].into_iter()
+    [completions, man]
 }
 
-pub(super) fn run(name: &str, matches: &ArgMatches, mut root_command: Command) -> ExitCode {
+pub(super) fn run(name: &str, matches: &ArgMatches, mut root: Command) -> Result<(), String> {
     let mut out = Vec::new();
     if name == "man" {
-        let root_command = root_command.disable_help_subcommand(true).after_long_help(MANUAL_END);
+        let root = root.disable_help_subcommand(true).after_long_help(MANUAL_END);
         if let Some(directory) = matches.get_one::<String>("directory") {
-            return match clap_mangen::generate_to(root_command, directory) {
-                Ok(()) => ExitCode::SUCCESS,
-                Err(error) => crate::fail(&format!("{directory}: {error}")),
-            };
+            return clap_mangen::generate_to(root, directory)
+                .map_err(|error| format!("{directory}: {error}"));
         }
-        clap_mangen::Man::new(root_command).render(&mut out).expect("writing to a Vec cannot fail");
+        clap_mangen::Man::new(root).render(&mut out).expect("writing to a Vec cannot fail");
     } else {
         let shell = matches.get_one::<Shell>("shell").expect("clap enforces required arguments");
-        clap_complete::generate(*shell, &mut root_command, "gridkv", &mut out);
+        clap_complete::generate(*shell, &mut root, "gridkv", &mut out);
     }
     // Ignore errors: they mean that the reader has gone away.
     let _ = std::io::stdout().write_all(&out);
-    ExitCode::SUCCESS
+    Ok(())
 }

@@ -1,68 +1,45 @@
 //! `gridkv keygen`: generates a node identity, a node certificate, or a cluster key.
 //!
 //! ```text
-//! gridkv keygen DIR                                        generates an identity
-//! gridkv keygen DIR --cluster-key FILE --cluster-name NAME issues a certificate (and an identity if missing)
-//! gridkv keygen DIR --show                                 prints the existing public key
-//! gridkv keygen --new-cluster-key FILE                     generates a cluster key
+//! gridkv keygen DIR                      generates an identity
+//! gridkv keygen DIR --show               prints the existing public key
+//! gridkv keygen --new-cluster-key FILE   generates a cluster key
+//! gridkv keygen DIR --cluster-key FILE --cluster-name NAME
+//!                                        issues a certificate (and an identity if missing)
 //! ```
 //!
 //! An existing key is never overwritten. The printed keys are public, and go into the trust lists
 //! of the other nodes.
 
 use std::path::Path;
-use std::process::ExitCode;
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgMatches, Command};
 use gridkv::identity_files::{
     certificate_path, create_key, key_path, load_certificate, load_key, load_or_create,
     store_certificate,
 };
 use gridkv_cluster::identity::{Certificate, Identity, is_cluster_name};
 
-use super::{describe, flag, print_line};
+use super::{describe, flag, optional, print_line, switch};
 
 pub(super) fn command() -> Command {
     let directory = Arg::new("directory").value_name("DIR");
-    let show = Arg::new("show").long("show").action(ArgAction::SetTrue);
-    let new_cluster_key = flag(
-        "new-cluster-key",
-        "FILE",
-        "generates a key that signs node certificates; do not store it on the nodes",
-    );
+    let key = "issues a certificate for the node, signed with this cluster key";
+    let name = "the name of the cluster that the certificate is valid for";
+    let show = "prints the public key of the existing identity";
+    let new_key = "generates a key that signs node certificates; do not store it on the nodes";
+    let node_flags = ["directory", "cluster-key", "cluster-name", "show"];
     Command::new("keygen")
         .about("generates a node identity, a node certificate, or a cluster key")
         .arg(directory.help("the node's data directory").required_unless_present("new-cluster-key"))
-        .arg(
-            flag(
-                "cluster-key",
-                "FILE",
-                "issues a certificate for the node, signed with this cluster key",
-            )
-            .requires("cluster-name"),
-        )
-        .arg(
-            flag(
-                "cluster-name",
-                "NAME",
-                "the name of the cluster that the certificate is valid for",
-            )
-            .requires("cluster-key"),
-        )
-        .arg(
-            show.help("prints the public key of the existing identity")
-                .conflicts_with_all(["cluster-key", "cluster-name"]),
-        )
-        .arg(new_cluster_key.conflicts_with_all([
-            "directory",
-            "cluster-key",
-            "cluster-name",
-            "show",
-        ]))
+        .arg(flag("cluster-key", "FILE", key).requires("cluster-name"))
+        .arg(flag("cluster-name", "NAME", name).requires("cluster-key"))
+        .arg(switch("show", show).conflicts_with_all(["cluster-key", "cluster-name"]))
+        .arg(flag("new-cluster-key", "FILE", new_key).conflicts_with_all(node_flags))
 }
 
-pub(super) fn run(matches: &ArgMatches) -> ExitCode {
-    let value = |name: &str| matches.get_one::<String>(name).map(String::as_str);
+pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
+    let value = |name: &str| optional(matches, name);
     let result = match (value("new-cluster-key"), value("directory")) {
         (Some(file), _) => generate_cluster_key(Path::new(file)),
         (None, Some(directory)) => {
@@ -75,13 +52,7 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
         }
         (None, None) => Err("keygen needs a directory".to_owned()),
     };
-    match result {
-        Ok(lines) => {
-            lines.iter().for_each(|line| print_line(line));
-            ExitCode::SUCCESS
-        }
-        Err(problem) => crate::fail(&problem),
-    }
+    result.map(|lines| print_line(&lines.join("\n")))
 }
 
 fn generate_identity(directory: &Path) -> Result<Vec<String>, String> {

@@ -2,110 +2,85 @@
 //! subcommands that modify a running cluster.
 
 use std::hash::{BuildHasher, RandomState};
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgMatches, Command};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use super::admin::{admin_address, admin_flags, send_request};
-use super::{flag, print_line, required};
+use super::{flag, optional, print_line, required, switch};
 
 /// Interval at which progress is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Default time to wait for clients to disconnect from a draining node.
 const DRAIN_WAIT: Duration = Duration::from_secs(30);
 
-fn force(help: &'static str) -> Arg {
-    Arg::new("force").long("force").action(ArgAction::SetTrue).help(help)
-}
-
-fn accept_loss(help: &'static str) -> Arg {
-    Arg::new("accept-loss").long("accept-loss").action(ArgAction::SetTrue).help(help)
-}
-
-/// Help text of `--accept-loss` for the subcommands that remove a member.
-const ACCEPT_LOSS_HELP: &str = "proceeds even if some keys lose a majority of their replicas; writes held only by those replicas are lost";
-
-fn no_wait() -> Arg {
-    Arg::new("no-wait")
-        .long("no-wait")
-        .action(ArgAction::SetTrue)
-        .help("returns without waiting for completion")
-}
-
-fn member(help: &'static str) -> Arg {
-    Arg::new("member").value_name("NODE").required(true).help(help)
-}
-
 pub(super) fn commands() -> [Command; 8] {
+    let member =
+        |help: &'static str| Arg::new("member").value_name("NODE").required(true).help(help);
+    let no_wait = switch("no-wait", "returns without waiting for completion");
+    let accept_loss = switch(
+        "accept-loss",
+        "proceeds even if some keys lose a majority of their replicas; writes held only by those \
+         replicas are lost",
+    );
+    let wait = flag("wait", "TIME", "how long to wait for clients to disconnect [default: 30s]");
+    let min_copies =
+        "minimum number of replicas that must acknowledge a write [default: unchanged]";
+    let lost_writes = "accepts the loss of acknowledged writes that no other member has";
     [
         Command::new("drain")
-            .about("prepares a node for shutdown: redirects its clients to other nodes and waits for them to disconnect")
-            .arg(
-                Arg::new("undo")
-                    .long("undo")
-                    .action(ArgAction::SetTrue)
-                    .help("stops draining and serves clients again"),
+            .about(
+                "prepares a node for shutdown: redirects its clients to other nodes and waits for \
+                 them to disconnect",
             )
-            .arg(
-                flag("wait", "TIME", "how long to wait for clients to disconnect [default: 30s]")
-                    .value_parser(humantime::parse_duration)
-                    .conflicts_with("undo"),
-            )
-            .args(admin_flags()),
+            .arg(switch("undo", "stops draining and serves clients again"))
+            .arg(wait.value_parser(humantime::parse_duration).conflicts_with("undo")),
         Command::new("leave")
             .about("migrates a running node's data to other members and waits until the node exits")
-            .arg(force("proceeds even if fewer members remain than the replication factor; without a write quorum, \
-                 writes are rejected until `gridkv replicas` lowers the replication factor"))
-            .arg(no_wait())
-            .args(admin_flags()),
+            .arg(switch(
+                "force",
+                "proceeds even if fewer members remain than the replication factor; without a \
+                 write quorum, writes are rejected until `gridkv replicas` lowers the replication \
+                 factor",
+            ))
+            .arg(&no_wait),
         Command::new("remove")
-            .about("removes a permanently lost member and re-replicates its data from the other replicas")
+            .about(
+                "removes a permanently lost member and re-replicates its data from the other \
+                 replicas",
+            )
             .arg(member("the member's name or ID"))
-            .arg(force("removes the member even if it is alive"))
-            .arg(accept_loss(ACCEPT_LOSS_HELP))
-            .args(admin_flags()),
+            .arg(switch("force", "removes the member even if it is alive"))
+            .arg(&accept_loss),
         Command::new("revoke")
             .about("permanently bans a node's key on all members")
-            .arg(member("the public key, or the name of the member that holds it; that member is removed"))
-            .arg(accept_loss(ACCEPT_LOSS_HELP))
-            .args(admin_flags()),
+            .arg(member(
+                "the public key, or the name of the member that holds it; that member is removed",
+            ))
+            .arg(accept_loss),
         Command::new("cancel")
             .about("cancels a leave or a removal that has not finished")
-            .arg(member("the member's name or ID"))
-            .args(admin_flags()),
+            .arg(member("the member's name or ID")),
         Command::new("replicas")
             .about("changes the replication factor of the cluster")
             .arg(Arg::new("count").value_name("N").required(true).help("replicas per key, 1 to 16"))
-            .arg(flag(
-                "min-copies",
-                "M",
-                "minimum number of replicas that must acknowledge a write [default: unchanged]",
-            ))
-            .args(admin_flags()),
+            .arg(flag("min-copies", "M", min_copies)),
         Command::new("repair")
             .about("runs anti-entropy on all replicas now (exit status 1 if some may still differ)")
-            .arg(no_wait())
-            .args(admin_flags()),
+            .arg(no_wait),
         Command::new("recover")
             .about("lets a node serve again although no other replica has the data that it lost")
-            .arg(
-                accept_loss("accepts the loss of acknowledged writes that no other member has")
-                    .required(true),
-            )
-            .args(admin_flags()),
+            .arg(switch("accept-loss", lost_writes).required(true)),
     ]
+    .map(|command| command.args(admin_flags()))
 }
 
-pub(super) fn run(name: &str, matches: &ArgMatches) -> ExitCode {
-    let address = &match admin_address(matches) {
-        Ok(address) => address,
-        Err(problem) => return crate::fail(&problem),
-    };
-    let is_set =
-        |flag| matches.try_get_one::<bool>(flag).ok().flatten().copied().unwrap_or_default();
+pub(super) fn run(name: &str, matches: &ArgMatches) -> Result<(), String> {
+    let address = &admin_address(matches)?;
+    // Not every subcommand has every flag.
+    let is_set = |flag| matches!(matches.try_get_one::<bool>(flag), Ok(Some(true)));
     let (is_forced, accepts_loss) = (is_set("force"), is_set("accept-loss"));
     let target = match name {
         "drain" => format!("/drain?undo={}", is_set("undo")),
@@ -120,15 +95,12 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> ExitCode {
         "cancel" => format!("/cancel?member={}", encoded_member(matches)),
         "recover" => "/recover".to_owned(),
         "replicas" => {
-            let min_copies = matches.get_one::<String>("min-copies").map_or("0", String::as_str);
+            let min_copies = optional(matches, "min-copies").unwrap_or("0");
             format!("/replicas?count={}&min_copies={min_copies}", required(matches, "count"))
         }
         _ => return repair(address, !is_set("no-wait")),
     };
-    match send_request(address, "POST", &target) {
-        Ok(response) => print_line(response.trim_end()),
-        Err(problem) => return crate::fail(&problem),
-    }
+    print_line(send_request(address, "POST", &target)?.trim_end());
     match name {
         "drain" if !is_set("undo") => {
             let timeout = matches.get_one::<Duration>("wait").copied();
@@ -137,7 +109,7 @@ pub(super) fn run(name: &str, matches: &ArgMatches) -> ExitCode {
         "leave" if !is_set("no-wait") => wait_until_left(address),
         _ => {}
     }
-    ExitCode::SUCCESS
+    Ok(())
 }
 
 /// Returns the member argument, percent-encoded for a URL.
@@ -147,7 +119,8 @@ fn encoded_member(matches: &ArgMatches) -> String {
 
 /// Prints the number of connected clients until it reaches zero or `timeout` elapses.
 fn wait_until_drained(address: &str, timeout: Duration) {
-    let (started_at, mut last_printed) = (Instant::now(), None);
+    let started_at = Instant::now();
+    let mut last_printed = None;
     while let Ok(text) = send_request(address, "GET", "/status") {
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
         let client_count = status["clients"].as_u64().unwrap_or_default();
@@ -159,38 +132,36 @@ fn wait_until_drained(address: &str, timeout: Duration) {
                 "{client_count} clients remain and will be disconnected when the node stops"
             ));
         }
-        if last_printed != Some(client_count) {
+        if last_printed.replace(client_count) != Some(client_count) {
             print_line(&format!("{client_count} clients are connected"));
         }
-        last_printed = Some(client_count);
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
 /// Runs a cluster-wide repair and prints its progress. Fails if replicas may still differ.
-fn repair(address: &str, should_wait: bool) -> ExitCode {
+fn repair(address: &str, should_wait: bool) -> Result<(), String> {
+    // Repeating a request with the same ID polls the repair that it started.
     let target = format!("/repair?id={}", RandomState::new().hash_one(std::process::id()));
     let mut printed = None;
     loop {
-        let status: Value = match send_request(address, "POST", &target) {
-            Ok(text) => serde_json::from_str(&text).unwrap_or_default(),
-            Err(problem) => return crate::fail(&problem),
-        };
+        let text = send_request(address, "POST", &target)?;
+        let status: Value = serde_json::from_str(&text).unwrap_or_default();
         let Some(pending) = status["pending"].as_u64() else {
-            return crate::fail(&format!("{address} does not report the progress of a repair"));
+            return Err(format!("{address} does not report the progress of a repair"));
         };
         let problems = status["problems"].as_array().into_iter().flatten();
         let problems: Vec<&str> = problems.filter_map(Value::as_str).collect();
         if pending == 0 || !should_wait {
             if !problems.is_empty() {
-                return crate::fail(&format!("replicas may still differ: {}", problems.join("; ")));
+                return Err(format!("replicas may still differ: {}", problems.join("; ")));
             }
             print_line(if should_wait {
                 "all replicas are equal"
             } else {
                 "the repair has started"
             });
-            return ExitCode::SUCCESS;
+            return Ok(());
         }
         if printed.replace(pending) != Some(pending) {
             print_line(&format!("{pending} anti-entropy sessions are pending"));
@@ -204,11 +175,10 @@ fn wait_until_left(address: &str) {
     let mut last_printed = None;
     while let Ok(text) = send_request(address, "GET", "/status") {
         let status: Value = serde_json::from_str(&text).unwrap_or_default();
-        let moving = status["moving"].as_u64();
-        if moving != last_printed && moving.is_some_and(|moving| moving > 0) {
-            print_line(&format!("{} slots are migrating", moving.unwrap_or_default()));
+        let moving = status["moving"].as_u64().unwrap_or_default();
+        if last_printed.replace(moving) != Some(moving) && moving > 0 {
+            print_line(&format!("{moving} slots are migrating"));
         }
-        last_printed = moving;
         std::thread::sleep(POLL_INTERVAL);
     }
     print_line("the node has left the cluster");

@@ -27,7 +27,7 @@ mod target;
 use std::io::Write as _;
 use std::process::ExitCode;
 
-use clap::{Arg, ArgMatches, Command};
+use clap::{Arg, ArgAction, ArgMatches, Command};
 use rustix::rand::{GetRandomFlags, getrandom};
 
 /// Returns the clap definitions of the subcommands.
@@ -40,30 +40,31 @@ pub(crate) fn commands() -> impl Iterator<Item = Command> {
     data.into_iter().chain(restores).chain(redis).chain(cluster).chain(others)
 }
 
-/// Runs the subcommand `name`, or returns `None` if it is not defined here. `root_command` builds the
-/// definition of the entire command line.
+/// Runs the subcommand `name`, or returns `None` if it is not defined here. `root_command` builds
+/// the definition of the entire command line.
 pub(crate) fn run(
     name: &str,
     matches: &ArgMatches,
     root_command: fn() -> Command,
 ) -> Option<ExitCode> {
-    match name {
-        "check" => Some(check::run(matches)),
-        "cli" => Some(client::run(matches)),
-        "snapshot" => Some(snapshot::run(matches)),
-        "snapshots" => Some(snapshots::run(matches)),
-        "plan" => Some(plan::run(matches)),
-        "status" => Some(status::run(matches)),
-        "restore" => Some(restore::run(matches)),
-        "import" => Some(import::run(matches)),
-        "export" => Some(export::run(matches)),
-        "keygen" => Some(keygen::run(matches)),
-        "completions" | "man" => Some(generated::run(name, matches, root_command())),
+    let result = match name {
+        "check" => return Some(check::run(matches)),
+        "cli" => return Some(client::run(matches).unwrap_or_else(|error| crate::fail(&error))),
+        "status" => return Some(status::run(matches)),
+        "snapshot" => snapshot::run(matches),
+        "snapshots" => snapshots::run(matches),
+        "plan" => plan::run(matches),
+        "restore" => restore::run(matches),
+        "import" => import::run(matches),
+        "export" => export::run(matches),
+        "keygen" => keygen::run(matches),
+        "completions" | "man" => generated::run(name, matches, root_command()),
         "drain" | "leave" | "remove" | "revoke" | "cancel" | "replicas" | "repair" | "recover" => {
-            Some(members::run(name, matches))
+            members::run(name, matches)
         }
-        _ => None,
-    }
+        _ => return None,
+    };
+    Some(result.map_or_else(|error| crate::fail(&error), |()| ExitCode::SUCCESS))
 }
 
 /// Defines a flag that takes a value.
@@ -71,9 +72,17 @@ fn flag(name: &'static str, value: &'static str, help: &'static str) -> Arg {
     Arg::new(name).long(name).value_name(value).help(help)
 }
 
-/// Returns the value of a required flag.
+/// Defines a flag that takes no value.
+fn switch(name: &'static str, help: &'static str) -> Arg {
+    Arg::new(name).long(name).action(ArgAction::SetTrue).help(help)
+}
+
+fn optional<'a>(matches: &'a ArgMatches, name: &str) -> Option<&'a str> {
+    matches.get_one::<String>(name).map(String::as_str)
+}
+
 fn required<'a>(matches: &'a ArgMatches, name: &str) -> &'a str {
-    matches.get_one::<String>(name).map(String::as_str).expect("clap enforces required arguments")
+    optional(matches, name).expect("clap enforces required arguments")
 }
 
 /// Prints one line to standard output. Errors are ignored, because they mean that the reader has
@@ -84,17 +93,10 @@ fn print_line(line: &str) {
 
 /// Formats an error and its chain of causes as one line.
 fn describe(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(cause) = source {
-        text.push_str(": ");
-        text.push_str(&cause.to_string());
-        source = cause.source();
-    }
-    text
+    let causes = std::iter::successors(error.source(), |&cause| cause.source());
+    causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"))
 }
 
-/// Returns random bytes from the kernel.
 fn random<const N: usize>() -> Result<[u8; N], String> {
     let mut bytes = [0; N];
     let fill = || getrandom(&mut bytes[..], GetRandomFlags::empty());
@@ -104,7 +106,6 @@ fn random<const N: usize>() -> Result<[u8; N], String> {
     Ok(bytes)
 }
 
-/// Formats a byte count for humans.
 fn format_bytes(bytes: u64) -> String {
     bytesize::ByteSize::b(bytes).display().iec().to_string().replace(' ', "")
 }

@@ -11,7 +11,6 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::ExitCode;
 
 use clap::{ArgMatches, Command};
 use gridkv::Config;
@@ -32,50 +31,37 @@ use super::{flag, print_line, random, required};
 const MEMBER_OPTIONS: [&str; 3] = ["zone", "virtual_nodes", "shards"];
 
 pub(super) fn command() -> Command {
-    let members = "the new members, one per line: NAME ADDRESS PUBLIC_KEY [zone=NAME] [virtual_nodes=N] [shards=N]";
+    let members = "the new members, one per line: NAME ADDRESS PUBLIC_KEY [zone=NAME] \
+                   [virtual_nodes=N] [shards=N]";
+    let out = "the plan file to write, for `gridkv restore --plan` on each member";
+    let min_copies = "minimum number of replicas that must acknowledge a write [default: majority]";
     Command::new("plan")
         .about("plans a new cluster whose members restore a snapshot in parallel")
         .args(sources::flags())
         .mut_arg("from", |from| from.required(true))
         .arg(flag("members", "FILE", members).required(true))
-        .arg(
-            flag(
-                "out",
-                "FILE",
-                "the plan file to write, for `gridkv restore --plan` on each member",
-            )
-            .required(true),
-        )
+        .arg(flag("out", "FILE", out).required(true))
         .arg(flag("replicas", "N", "the replication factor [default: 3]"))
-        .arg(flag(
-            "min-copies",
-            "N",
-            "minimum number of replicas that must acknowledge a write [default: majority]",
-        ))
+        .arg(flag("min-copies", "N", min_copies))
 }
 
-pub(super) fn run(matches: &ArgMatches) -> ExitCode {
+pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
     let out = Path::new(required(matches, "out"));
+    let plan = build_plan(matches, out)?;
     // Never overwrite a plan: members may already have restored from it. It contains the cluster's
     // token secret.
-    let write = |plan: Plan| write_new(out, plan.to_text().as_bytes()).map(|()| plan);
-    let plan = match build_plan(matches, out).and_then(write) {
-        Ok(plan) => plan,
-        Err(problem) => return crate::fail(&problem),
-    };
+    write_new(out, plan.to_text().as_bytes())?;
     let placement = Placement::new(&plan.topology);
     for member in &plan.topology.members {
         let (name, share) = (&member.name, placement.share(member.node()) * 100.0);
         let needs = plan.required_sources(member);
-        let names =
-            needs.iter().map(|(it, _)| if it.member.is_empty() { "the node" } else { &it.member });
-        let names = names.collect::<Vec<_>>().join(", ");
+        let names = needs.iter().map(|(source, _)| source.label()).collect::<Vec<_>>().join(", ");
         print_line(&format!(
             "{name} stores {share:.1}% of the slots, from the snapshots of {names}"
         ));
     }
     print_line(&format!("plan {:016x} is in {}", plan.topology.cluster, out.display()));
-    ExitCode::SUCCESS
+    Ok(())
 }
 
 /// Builds the plan from the snapshots and the members file named on the command line.
@@ -94,10 +80,8 @@ fn build_plan(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
     let text = std::fs::read_to_string(file).map_err(|error| format!("{file}: {error}"))?;
     let topology = topology(members(&text, file, &config)?, &config)?;
     let claims = sources.all.iter().map(|it| it.info.part.as_ref().map(|part| &part.slots[..]));
-    let restore_ranges = restore_ranges(
-        &claims.collect::<Vec<_>>(),
-        if has_all_members { Coverage::All } else { Coverage::Some },
-    );
+    let coverage = if has_all_members { Coverage::All } else { Coverage::Some };
+    let restore_ranges = restore_ranges(&claims.collect::<Vec<_>>(), coverage);
     let mut planned: Vec<PlannedSource> = Vec::new();
     for (source, slots) in sources.all.iter().zip(restore_ranges) {
         let directory = source.directory.id().to_owned();
@@ -110,7 +94,6 @@ fn build_plan(matches: &ArgMatches, out: &Path) -> Result<Plan, String> {
     Ok(Plan { window: sources.window(), topology, sources: planned })
 }
 
-/// Parses the members file.
 fn members(text: &str, file: &str, defaults: &Config) -> Result<Vec<Member>, String> {
     let mut members: Vec<Member> = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
@@ -131,7 +114,7 @@ fn members(text: &str, file: &str, defaults: &Config) -> Result<Vec<Member>, Str
     Ok(members)
 }
 
-/// Parses one line of the members file. `place` names the line in error messages.
+/// Parses one line of the members file. `location` names the line in error messages.
 fn member(fields: &[&str], place: &str, mut config: Config) -> Result<Member, String> {
     let [name, address, key, options @ ..] = fields else {
         return Err(format!("{place}: expected NAME ADDRESS PUBLIC_KEY"));
@@ -173,7 +156,8 @@ fn topology(members: Vec<Member>, config: &Config) -> Result<Topology, String> {
     if members.len() < replica_count.into() {
         let count = members.len();
         return Err(format!(
-            "a replication factor of {replica_count} needs more than {count} members; see --replicas"
+            "a replication factor of {replica_count} needs more than {count} members; see \
+             --replicas"
         ));
     }
     if copies_min.is_some_and(|min| min > replica_count) {

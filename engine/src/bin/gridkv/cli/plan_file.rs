@@ -8,7 +8,7 @@
 //! [[sources]]
 //! member = "a"
 //! directory = "00112233445566778899aabbccddeeff"
-//! slots = [[0, 5460]]                 first and last slot of each range restored from this snapshot
+//! slots = [[0, 5460]]                 the inclusive slot ranges restored from this snapshot
 //! # xxh3 = 0123456789abcdef
 //! ```
 //!
@@ -32,7 +32,6 @@ use serde::{Deserialize, Serialize};
 
 const FORMAT: u64 = 1;
 
-/// Maximum size of a plan file, in bytes.
 const FILE_BYTES_MAX: u64 = 256 << 20;
 
 /// The inputs that all members of a new cluster restore from.
@@ -53,6 +52,13 @@ pub(super) struct PlannedSource {
     pub(super) slots: Vec<(u16, u16)>,
 }
 
+impl PlannedSource {
+    /// Returns the name used in messages.
+    pub(super) fn label(&self) -> &str {
+        if self.member.is_empty() { "the node" } else { &self.member }
+    }
+}
+
 /// The serialized form of a `Plan`.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -66,8 +72,8 @@ struct PlanFile {
 
 impl Plan {
     pub(super) fn to_text(&self) -> String {
-        let (Window { cleared, cut }, hex) =
-            (self.window, |it: Timestamp| format!("{:016x}", it.0));
+        let Window { cleared, cut } = self.window;
+        let hex = |timestamp: Timestamp| format!("{:016x}", timestamp.0);
         sealed(&PlanFile {
             format: FORMAT,
             cut: hex(cut),
@@ -97,9 +103,9 @@ impl Plan {
         };
         let cleared = Version { timestamp: timestamp(&cleared.0)?, node: NodeId(cleared.1) };
         let topology = STANDARD.decode(topology).ok().and_then(|it| Topology::decode(&it).ok());
-        let topology = topology.filter(|it| {
-            let has_shards = it.members.iter().all(|it| it.shard_count <= ShardRange::COUNT_MAX);
-            has_shards && it.moving_count() == 0
+        let topology = topology.filter(|topology| {
+            topology.members.iter().all(|it| it.shard_count <= ShardRange::COUNT_MAX)
+                && topology.moving_count() == 0
         });
         let topology = topology.ok_or("its topology was written by another version of gridkv")?;
         Ok(Self { window: Window { cleared, cut: timestamp(&cut)? }, topology, sources })

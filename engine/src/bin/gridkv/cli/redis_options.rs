@@ -46,10 +46,10 @@ pub(crate) fn hint_for_file(text: &str) -> Option<String> {
         fields.next().is_some_and(|it| it.eq_ignore_ascii_case(name))
             && fields.next().is_some_and(|it| !it.starts_with('='))
     };
-    let set =
-        EQUIVALENTS.iter().filter(|(name, _)| text.lines().any(|line| sets_option(line, name)));
-    let hints: Vec<String> = set
-        .map(|(redis_option, equivalent)| format!("for {redis_option} use {equivalent}"))
+    let hints: Vec<String> = EQUIVALENTS
+        .iter()
+        .filter(|(name, _)| text.lines().any(|line| sets_option(line, name)))
+        .map(|(name, equivalent)| format!("for {name} use {equivalent}"))
         .collect();
     (!hints.is_empty()).then(|| {
         format!(
@@ -65,10 +65,8 @@ mod tests {
 
     #[test]
     fn counterparts_are_options() {
-        for flag in EQUIVALENTS
-            .iter()
-            .filter_map(|(_, equivalent)| equivalent.split(' ').next()?.strip_prefix("--"))
-        {
+        let names = EQUIVALENTS.iter().filter_map(|(_, equivalent)| equivalent.split(' ').next());
+        for flag in names.filter_map(|name| name.strip_prefix("--")) {
             assert!(gridkv::OPTIONS.iter().any(|it| it.name.replace('_', "-") == flag), "{flag}");
         }
     }

@@ -15,7 +15,6 @@
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
-use std::process::ExitCode;
 
 use clap::{ArgMatches, Command};
 use gridkv::Config;
@@ -34,58 +33,41 @@ use super::sources::{self, Source, Sources, temporary, write_error};
 use super::{describe, flag, format_bytes, print_line, random, required};
 
 pub(super) fn command() -> Command {
-    let scratch = "with --at: disk space for fetched files; files that do not fit are fetched twice [default: a quarter of the \
-                   free disk]";
+    let data = "the directory to create; it must not exist or must be empty";
+    let segment = "the size of WAL segment files [default: same as the snapshot]";
+    let plan = "restores only one member's slots, according to a plan from `gridkv plan`";
+    let identity = "the member's `gridkv keygen` directory; the key is moved out of it";
+    let scratch = "with --at: disk space for fetched files; files that do not fit are fetched \
+                   twice [default: a quarter of the free disk]";
     Command::new("restore")
         .about("creates a data directory from a snapshot")
         .args(sources::flags())
-        .arg(
-            flag("data", "DIR", "the directory to create; it must not exist or must be empty")
-                .required(true),
-        )
+        .arg(flag("data", "DIR", data).required(true))
         .arg(flag("shards", "N", "the number of shards [default: same as the snapshot]"))
-        .arg(flag(
-            "segment",
-            "SIZE",
-            "the size of WAL segment files [default: same as the snapshot]",
-        ))
+        .arg(flag("segment", "SIZE", segment))
         .arg(
-            flag(
-                "plan",
-                "FILE",
-                "restores only one member's slots, according to a plan from `gridkv plan`",
-            )
-            .requires("identity")
-            .conflicts_with_all(["shards", "partial"]),
+            flag("plan", "FILE", plan)
+                .requires("identity")
+                .conflicts_with_all(["shards", "partial"]),
         )
-        .arg(
-            flag(
-                "identity",
-                "DIR",
-                "the member's `gridkv keygen` directory; the key is moved out of it",
-            )
-            .requires("plan"),
-        )
+        .arg(flag("identity", "DIR", identity).requires("plan"))
         .arg(flag("scratch", "SIZE", scratch).requires("at"))
 }
 
-pub(super) fn run(matches: &ArgMatches) -> ExitCode {
+pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
     let destination = Path::new(required(matches, "data"));
-    let result = check_unused(destination).and_then(|()| match matches.get_one::<String>("plan") {
+    check_unused(destination)?;
+    match matches.get_one::<String>("plan") {
         Some(plan) => restore_member(matches, &Plan::read(Path::new(plan))?, destination),
         None => restore_all(matches, destination),
-    });
-    result.map_or_else(|problem| crate::fail(&problem), |()| ExitCode::SUCCESS)
+    }
 }
 
 fn check_unused(destination: &Path) -> Result<(), String> {
-    let already_exists =
-        destination.try_exists().map_err(|error| format!("{}: {error}", destination.display()))?;
-    if already_exists && std::fs::read_dir(destination).is_ok_and(|mut it| it.next().is_some()) {
-        return Err(format!(
-            "{} exists and is not empty; restore into a new directory",
-            destination.display()
-        ));
+    let name = destination.display();
+    let exists = destination.try_exists().map_err(|error| format!("{name}: {error}"))?;
+    if exists && std::fs::read_dir(destination).is_ok_and(|mut it| it.next().is_some()) {
+        return Err(format!("{name} exists and is not empty; restore into a new directory"));
     }
     Ok(())
 }
@@ -113,7 +95,7 @@ fn restore_member(matches: &ArgMatches, plan: &Plan, destination: &Path) -> Resu
     let sources = match sources::store(matches)?.filter(|_| !matches.contains_id("from")) {
         Some(store) => {
             let owners: Vec<_> =
-                needs.iter().map(|(it, _)| owner(&it.member, &it.directory)).collect();
+                needs.iter().map(|(source, _)| owner(&source.member, &source.directory)).collect();
             let mut parts = list_parts(&*store)?;
             let cut_ms = plan.window.cut.wall().as_millis();
             parts.retain(|it| it.id.cut_ms == cut_ms && owners.contains(&it.owner));
@@ -123,12 +105,11 @@ fn restore_member(matches: &ArgMatches, plan: &Plan, destination: &Path) -> Resu
     };
     let portions = portions(plan, needs, &sources)?;
     let mut files = vec![(TOPOLOGY.into(), durable_state_of(&plan.topology))];
-    let identity_files =
-        [key_path(identity), certificate_path(identity)].into_iter().filter(|it| it.exists());
-    let identity_files: Vec<_> = identity_files.collect();
+    let mut identity_files = vec![key_path(identity), certificate_path(identity)];
+    identity_files.retain(|path| path.exists());
     for path in &identity_files {
         let bytes = std::fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-        files.push((path.file_name().expect("the path was joined").into(), bytes));
+        files.push((path.file_name().expect("identity files have names").into(), bytes));
     }
     let (shard_count, token_secret) = (member.shard_count, plan.topology.token_secret);
     let new =
@@ -136,14 +117,14 @@ fn restore_member(matches: &ArgMatches, plan: &Plan, destination: &Path) -> Resu
     let id = directory_id(plan.topology.cluster, member);
     Restore { sources: &sources, portions, window: plan.window, new, id, files }
         .make(matches, destination)?;
-    identity_files
-        .iter()
-        .try_for_each(|path| std::fs::remove_file(path).map_err(write_error(path)))?;
+    for path in &identity_files {
+        std::fs::remove_file(path).map_err(write_error(path))?;
+    }
     let Member { name, address, zone, weight, .. } = member;
     let zone = if zone.is_empty() { String::new() } else { format!(" --zone {zone}") };
     print_line(&format!(
-        "restored member {name} of plan {:016x}; start it with --data {} --cluster {address} --node-id {name}{zone} \
-         --virtual-nodes {weight}",
+        "restored member {name} of plan {:016x}; start it with --data {} --cluster {address} \
+         --node-id {name}{zone} --virtual-nodes {weight}",
         plan.topology.cluster,
         destination.display()
     ));
@@ -155,12 +136,14 @@ fn member_of<'a>(plan: &'a Plan, identity: &Path) -> Result<&'a Member, String> 
     let (path, identity_name) = (key_path(identity), identity.display());
     if !matches!(Directory::open(identity), Err(DirectoryError::Absent { .. })) {
         return Err(format!(
-            "{identity_name} is a node's data directory, whose key cannot be moved; use a directory from `gridkv keygen`"
+            "{identity_name} is a node's data directory, whose key cannot be moved; use a \
+             directory from `gridkv keygen`"
         ));
     }
     let key = load_key(&path).map_err(|error| describe(&error))?.ok_or_else(|| {
         format!(
-            "{} does not exist. A member can restore only once; after that, replace it with an empty node using --replace",
+            "{} does not exist. A member can restore only once; after that, replace it with an \
+             empty node using --replace",
             path.display()
         )
     })?;
@@ -181,29 +164,23 @@ fn portions<'a>(
         is_listed && source.info.cut == plan.window.cut
     };
     if let Some(other) = sources.all.iter().find(|it| !is_planned(it)) {
-        return Err(format!(
-            "{} is not one of the snapshots that the plan was created from",
-            other.label
-        ));
+        let label = &other.label;
+        return Err(format!("{label} is not one of the snapshots that the plan was created from"));
     }
     let (mut portions, mut missing) = (Vec::new(), Vec::new());
     for (planned, slots) in needs {
         match sources.all.iter().find(|it| it.directory.id() == planned.directory) {
             Some(source) => portions.push((source, slots)),
-            None if planned.member.is_empty() => missing.push("the node"),
-            None => missing.push(&planned.member),
+            None => missing.push(planned.label()),
         }
     }
     if missing.is_empty() {
         return Ok(portions);
     }
-    Err(format!(
-        "the snapshots of {} are missing: they contain slots of this member",
-        missing.join(", ")
-    ))
+    let missing = missing.join(", ");
+    Err(format!("the snapshots of {missing} are missing: they contain slots of this member"))
 }
 
-/// Returns the parameters of the new directory.
 fn directory_settings(
     matches: &ArgMatches,
     sources: &Sources,
@@ -211,14 +188,13 @@ fn directory_settings(
     let mut config = Config::default();
     // A member without slots may have no snapshot to read.
     if let Some(Source { directory, .. }) = sources.all.first() {
-        (config.shards, config.segment) =
-            (Some(directory.shard_count()), directory.segment_bytes());
+        config.shards = Some(directory.shard_count());
+        config.segment = directory.segment_bytes();
     }
     let default_shard_count = config.shards.unwrap_or(1);
     for name in ["shards", "segment"] {
         if let Some(text) = matches.get_one::<String>(name) {
-            let set = config.set_from(name, text, &format!("--{name}"));
-            set.map_err(|error| error.to_string())?;
+            config.set_from(name, text, &format!("--{name}")).map_err(|it| it.to_string())?;
         }
     }
     let shard_count = config.shards.unwrap_or(default_shard_count);
@@ -288,13 +264,14 @@ impl Restore<'_> {
         };
         if damaged_count > 0 {
             return Err(format!(
-                "{destination} contains the {key_count} readable keys, but {damaged_count} locations in the snapshot are \
-                 damaged; {check} lists them"
+                "{destination} contains the {key_count} readable keys, but {damaged_count} \
+                 locations in the snapshot are damaged; {check} lists them"
             ));
         }
         if missing_count > 0 {
             return Err(format!(
-                "{destination} is missing {missing_count} keys that the snapshot should contain; {check} may show why"
+                "{destination} is missing {missing_count} keys that the snapshot should contain; \
+                 {check} may show why"
             ));
         }
         let (records, shards) = (restored.read_record_count, restored.read_shard_count);
@@ -302,7 +279,8 @@ impl Restore<'_> {
             fetched_bytes.map(|it| format!(", fetched {}", format_bytes(it))).unwrap_or_default();
         let bytes = format_bytes(restored.payload_bytes);
         print_line(&format!(
-            "restored {key_count} keys of {bytes} into {destination}; read {records} records in {shards} shards{fetched}"
+            "restored {key_count} keys of {bytes} into {destination}; read {records} records in \
+             {shards} shards{fetched}"
         ));
         Ok(())
     }

@@ -1,14 +1,11 @@
 //! `gridkv snapshot`: takes a snapshot on a running node and prints its directory.
 
-use std::process::ExitCode;
-
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{Arg, ArgMatches, Command};
 use gridkv_core::resp::{Value, encode_command, parse_reply};
 
 use super::admin::{self, NodeStream, admin_address, admin_flags, connect};
-use super::{flag, print_line, required};
+use super::{flag, print_line, required, switch};
 
-/// Maximum size of a reply, in bytes.
 const REPLY_BYTES_MAX: usize = 64 << 10;
 
 pub(super) fn command() -> Command {
@@ -18,31 +15,20 @@ pub(super) fn command() -> Command {
         .about("takes a snapshot on a running node and prints its directory")
         .arg(name.help("letters, digits, `-`, `_` and `.` [default: the current time]"))
         .arg(password)
-        .arg(
-            Arg::new("cluster")
-                .long("cluster")
-                .action(ArgAction::SetTrue)
-                .help("takes a snapshot on every member of the cluster"),
-        )
+        .arg(switch("cluster", "takes a snapshot on every member of the cluster"))
         .args(admin_flags())
         // A single node is contacted on its client port, so `--admin` would be ignored and the
         // request could reach another node.
         .mut_arg("admin", |admin| admin.requires("cluster"))
 }
 
-pub(super) fn run(matches: &ArgMatches) -> ExitCode {
+pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
     let result = if matches.get_flag("cluster") {
         snapshot_all_members(matches)
     } else {
         send_request(matches)
     };
-    match result {
-        Ok(path) => {
-            print_line(&path);
-            ExitCode::SUCCESS
-        }
-        Err(problem) => crate::fail(&problem),
-    }
+    result.map(|output| print_line(&output))
 }
 
 /// Takes a cluster-wide snapshot. Returns one line per member, with its name and snapshot
@@ -88,10 +74,8 @@ fn call(stream: &mut dyn NodeStream, arguments: &[&[u8]]) -> Result<Value, Strin
         match parse_reply(&input) {
             Ok(None) => {}
             Ok(Some((Value::Error(text), _))) => {
-                return Err(format!(
-                    "the node refused the request: {}",
-                    String::from_utf8_lossy(&text)
-                ));
+                let reason = String::from_utf8_lossy(&text);
+                return Err(format!("the node refused the request: {reason}"));
             }
             Ok(Some((value, _))) => return Ok(value),
             Err(error) => return Err(format!("the node sent an invalid reply: {error}")),

@@ -1,6 +1,5 @@
 //! `gridkv snapshots`: lists the snapshots that nodes have uploaded to a remote store.
 
-use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::{ArgMatches, Command};
@@ -17,21 +16,14 @@ pub(super) fn command() -> Command {
         .arg(flag("at", "TARGET", "the upload target, as in --snapshot-to").required(true))
 }
 
-pub(super) fn run(matches: &ArgMatches) -> ExitCode {
-    list(matches).map_or_else(|problem| crate::fail(&problem), |()| ExitCode::SUCCESS)
-}
-
-fn list(matches: &ArgMatches) -> Result<(), String> {
+pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
     let store = sources::store(matches)?.expect("clap enforces required arguments");
     for parts in list_parts(&*store)?.chunk_by(|previous, next| previous.id == next.id) {
         let id = &parts[0].id;
         let time = UNIX_EPOCH + Duration::from_millis(id.cut_ms.min(CUT_MS_MAX));
         let time = humantime::format_rfc3339_seconds(time);
-        print_line(&format!(
-            "{id}  {time}  {} parts  {}",
-            parts.len(),
-            describe_state(&*store, parts)
-        ));
+        let state = describe_state(&*store, parts);
+        print_line(&format!("{id}  {time}  {} parts  {state}", parts.len()));
     }
     Ok(())
 }
@@ -41,11 +33,8 @@ fn describe_state(store: &dyn Store, parts: &[UploadedPart]) -> String {
     if let Some(damaged) = parts.iter().find(|it| it.is_damaged) {
         return format!("has damaged records in {}", damaged.owner);
     }
-    match parts[0]
-        .receipt(store)
-        .as_ref()
-        .map(|receipt| receipt.missing_members(&parts[0].id, parts))
-    {
+    let receipt = parts[0].receipt(store);
+    match receipt.as_ref().map(|it| it.missing_members(&parts[0].id, parts)) {
         Ok(missing) if missing.is_empty() => "complete".to_owned(),
         Ok(missing) => format!("missing {}", missing.join(", ")),
         Err(reason) => reason.clone(),

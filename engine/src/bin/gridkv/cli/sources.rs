@@ -13,27 +13,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use clap::{Arg, ArgAction, ArgMatches};
-use gridkv::remote::{Receipt, SnapshotId, Store, UploadedFile, UploadedPart, list_parts};
+use gridkv::remote::{Receipt, Store, UploadedFile, UploadedPart, list_parts};
 use gridkv::{Config, SnapshotTarget};
 use gridkv_cluster::token::SLOT_COUNT;
 use gridkv_storage::directory::{Directory, Part, SnapshotFiles, SnapshotInfo};
 use gridkv_storage::file::Window;
 
-use super::{describe, flag, print_line};
+use super::{describe, flag, print_line, switch};
 
 /// The name that selects the newest complete snapshot in a store.
 const LATEST: &str = "latest";
 
 /// Returns the flags that select snapshots.
 pub(super) fn flags() -> [Arg; 3] {
-    let from = "the snapshot directory; for a cluster, repeat it for each member. With --at: a snapshot name, an ID, or \
-                `latest`";
+    let from = "the snapshot directory; for a cluster, repeat it for each member. With --at: a \
+                snapshot name, an ID, or `latest`";
     [
         flag("from", "SNAPSHOT", from).action(ArgAction::Append),
         flag("at", "TARGET", "the snapshot's upload target, as in --snapshot-to"),
-        flag("partial", "", "restores the available data even if some slots are in no snapshot")
-            .num_args(0)
-            .action(ArgAction::SetTrue),
+        switch("partial", "restores the available data even if some slots are in no snapshot"),
     ]
 }
 
@@ -65,7 +63,7 @@ pub(super) struct Sources {
 
 impl Sources {
     /// Opens the snapshots selected by the flags; there is at least one. Fetched files go into a
-    /// sibling directory of `sibling`.
+    /// directory next to `destination`.
     pub(super) fn open(matches: &ArgMatches, sibling: &Path) -> Result<Self, String> {
         let from: Vec<&String> = matches.get_many("from").into_iter().flatten().collect();
         let sources = match (store(matches)?, &from[..]) {
@@ -88,7 +86,8 @@ impl Sources {
         let first = &sources.all[0];
         if let Some(other) = sources.all.iter().find(|it| it.info.cut != first.info.cut) {
             return Err(format!(
-                "{} and {} were not taken together; use `gridkv snapshot NAME --cluster` to snapshot all members",
+                "{} and {} were not taken together; use `gridkv snapshot NAME --cluster` to \
+                 snapshot all members",
                 first.label, other.label
             ));
         }
@@ -136,10 +135,8 @@ impl Sources {
 
     /// Fetches the files of a shard. May delete those of the previous shard.
     pub(super) fn fetch(&self, source: &Source, shard: u16) -> Result<(), String> {
-        let Some((scratch, (part, receipt))) = self.scratch.as_ref().zip(source.uploaded.as_ref())
-        else {
-            return Ok(());
-        };
+        let Some(scratch) = &self.scratch else { return Ok(()) };
+        let Some((part, receipt)) = &source.uploaded else { return Ok(()) };
         let path = source.directory.shard(shard);
         if path.exists() {
             return Ok(());
@@ -148,7 +145,8 @@ impl Sources {
             std::fs::remove_dir_all(&transient_shard).map_err(write_error(&transient_shard))?;
         }
         std::fs::create_dir(&path).map_err(write_error(&path))?;
-        let (folder, mut bytes) = (SnapshotFiles::folder_of(shard), 0);
+        let folder = SnapshotFiles::folder_of(shard);
+        let mut bytes = 0;
         for file in receipt.files.iter().filter(|file| file.path.starts_with(&folder)) {
             scratch.fetch(part, file)?;
             bytes += file.bytes;
@@ -171,14 +169,14 @@ fn open_local(path: &str) -> Result<Source, String> {
 /// name, or the newest complete one for `latest`.
 fn choose(store: &dyn Store, selector: &str) -> Result<Vec<UploadedPart>, String> {
     let all = list_parts(store)?;
-    let of = |id: &SnapshotId| all.iter().filter(|it| it.id == *id).cloned().collect::<Vec<_>>();
     let is_match = |it: &&UploadedPart| it.id.name == selector || it.id.to_string() == selector;
     if let Some(named) = all.iter().rfind(is_match) {
-        return Ok(of(&named.id));
+        return Ok(all.iter().filter(|part| part.id == named.id).cloned().collect());
     }
     if selector != LATEST {
         return Err(format!(
-            "snapshot `{selector}` not found; list the snapshots with `gridkv snapshots --at TARGET`"
+            "snapshot `{selector}` not found; list the snapshots with `gridkv snapshots --at \
+             TARGET`"
         ));
     }
     for parts in all.chunk_by(|previous, next| previous.id == next.id).rev() {
@@ -222,7 +220,8 @@ impl Scratch {
 
     /// Fetches the metadata of a remote snapshot, and checks it against the receipt.
     fn open(&self, part: UploadedPart) -> Result<Source, String> {
-        let (receipt, path) = (part.receipt(&*self.store)?, self.path.join(&part.owner));
+        let receipt = part.receipt(&*self.store)?;
+        let path = self.path.join(&part.owner);
         std::fs::create_dir(&path).map_err(write_error(&path))?;
         let is_description =
             |file: &&UploadedFile| SnapshotFiles::DESCRIPTION.contains(&&*file.path);
@@ -255,7 +254,7 @@ impl Drop for Scratch {
     }
 }
 
-/// Returns an unused sibling path of `sibling` with the given extension.
+/// Returns `destination` with `extension` appended. Fails if that path exists.
 pub(super) fn temporary(sibling: &Path, extension: &str) -> Result<PathBuf, String> {
     let name = sibling
         .file_name()
@@ -313,8 +312,8 @@ impl Display for Gaps {
         if count > 0 {
             write!(
                 f,
-                "{count} of {SLOT_COUNT} slots are in no snapshot; add the snapshots of {members}, or restore \
-                 the available data with --partial"
+                "{count} of {SLOT_COUNT} slots are in no snapshot; add the snapshots of \
+                 {members}, or restore the available data with --partial"
             )
         } else {
             write!(

@@ -7,47 +7,45 @@ use std::fmt::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Arg, ArgAction, ArgMatches, Command};
+use clap::{ArgMatches, Command};
+use gridkv_cluster::token::SLOT_COUNT;
 use serde_json::Value;
 
 use super::admin::{admin_address, admin_flags, send_request};
-use super::{format_bytes, print_line};
+use super::{format_bytes, print_line, switch};
 
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Exit status of a degraded node.
 const DEGRADED: u8 = 1;
-/// Exit status of a node that cannot serve all requests.
 const DOWN: u8 = 2;
 
 pub(super) fn command() -> Command {
-    let flag = |name: &'static str| Arg::new(name).long(name).action(ArgAction::SetTrue);
-    let (json, watch) = (flag("json"), flag("watch").conflicts_with("json"));
     Command::new("status")
-        .about("shows the node's health, members, shards and replication lag (exit status 1 if degraded, 2 if down)")
+        .about(
+            "shows the node's health, members, shards and replication lag (exit status 1 if \
+             degraded, 2 if down)",
+        )
         .args(admin_flags())
-        .arg(json.help("prints one JSON object instead of tables"))
-        .arg(watch.help("refreshes every two seconds until interrupted"))
+        .arg(switch("json", "prints one JSON object instead of tables"))
+        .arg(
+            switch("watch", "refreshes every two seconds until interrupted").conflicts_with("json"),
+        )
 }
 
 pub(super) fn run(matches: &ArgMatches) -> ExitCode {
-    let address = &match admin_address(matches) {
-        Ok(address) => address,
-        Err(problem) => {
-            crate::fail(&problem);
-            return ExitCode::from(DOWN);
-        }
-    };
+    show(matches).unwrap_or_else(|error| {
+        crate::fail(&error);
+        ExitCode::from(DOWN)
+    })
+}
+
+fn show(matches: &ArgMatches) -> Result<ExitCode, String> {
+    let address = &admin_address(matches)?;
     if matches.get_flag("json") {
         // The JSON contains the verdict, so the exit status does not reflect it.
-        return match send_request(address, "GET", "/status") {
-            Ok(text) => {
-                print_line(text.trim_end());
-                ExitCode::SUCCESS
-            }
-            Err(problem) => crate::fail(&problem),
-        };
+        let result = send_request(address, "GET", "/status").map(|it| print_line(it.trim_end()));
+        return Ok(result.map_or_else(|error| crate::fail(&error), |()| ExitCode::SUCCESS));
     }
     while matches.get_flag("watch") {
         let (Ok((output, _)) | Err(output)) = fetch_status(address);
@@ -55,16 +53,9 @@ pub(super) fn run(matches: &ArgMatches) -> ExitCode {
         print_line(&format!("\x1b[H\x1b[2J{}", output.trim_end()));
         std::thread::sleep(WATCH_INTERVAL);
     }
-    match fetch_status(address) {
-        Ok((output, status)) => {
-            print_line(output.trim_end());
-            ExitCode::from(status)
-        }
-        Err(problem) => {
-            crate::fail(&problem);
-            ExitCode::from(DOWN)
-        }
-    }
+    let (output, status) = fetch_status(address)?;
+    print_line(output.trim_end());
+    Ok(ExitCode::from(status))
 }
 
 /// Returns the formatted status of a node and the exit status.
@@ -82,8 +73,7 @@ fn fetch_status(address: &str) -> Result<(String, u8), String> {
 
 /// Writes the verdict and the node's main metrics.
 fn write_summary(out: &mut String, status: &Value) {
-    let reasons = status["reasons"].as_array().cloned().unwrap_or_default();
-    let reasons: Vec<String> = reasons.iter().map(text).collect();
+    let reasons: Vec<String> = items(&status["reasons"]).iter().map(text).collect();
     let verdict = text(&status["verdict"]).to_uppercase();
     let separator = if reasons.is_empty() { "" } else { ": " };
     // Writing to a `String` cannot fail.
@@ -116,9 +106,9 @@ fn write_summary(out: &mut String, status: &Value) {
 /// Formats the status as human-readable tables.
 fn format_status(status: &Value) -> String {
     let mut out = String::new();
-    let rows = |name: &str| status[name].as_array().cloned().unwrap_or_default();
+    let rows = |name: &str| items(&status[name]);
     write_summary(&mut out, status);
-    if status["members"].as_array().is_none_or(Vec::is_empty) && status["cluster"].is_null() {
+    if rows("members").is_empty() && status["cluster"].is_null() {
         return out;
     }
     let _ = writeln!(
@@ -134,30 +124,26 @@ fn format_status(status: &Value) -> String {
     if let Some(reason) = status["refused"].as_str() {
         let _ = writeln!(out, "not admitted to the cluster: {reason}");
     }
-    write_members(&mut out, &rows("members"));
-    let shards = rows("shards").into_iter().map(|shard| {
-        ["shard", "core", "keys", "tombstones", "takes_writes"]
-            .iter()
-            .map(|name| text(&shard[*name]))
-            .collect()
-    });
+    write_members(&mut out, rows("members"));
+    let select = |name: &str, columns: &[&str]| -> Vec<Vec<String>> {
+        let cells = |row: &Value| columns.iter().map(|column| text(&row[*column])).collect();
+        rows(name).iter().map(cells).collect()
+    };
+    let shards = select("shards", &["shard", "core", "keys", "tombstones", "takes_writes"]);
     let headers = ["SHARD", "CORE", "KEYS", "TOMBSTONES", "ACCEPTS WRITES"];
-    write_table(&mut out, &headers, &shards.collect::<Vec<_>>());
-    let lag = rows("lag")
-        .into_iter()
-        .map(|lag| ["id", "core", "writes", "lost"].iter().map(|name| text(&lag[*name])).collect());
-    let lag: Vec<Vec<String>> = lag.collect();
+    write_table(&mut out, &headers, &shards);
     write_changes(&mut out, status);
-    let compared = rows("compared").into_iter().map(|it| {
-        let ago =
-            it["seconds_ago"].as_u64().map_or_else(|| "-".to_owned(), |it| format!("{it} s ago"));
-        let parts = format!("{} of {}", it["compared"], it["parts"]);
-        vec![text(&it["id"]), text(&it["sync"]), parts, ago]
+    let compared = rows("compared").iter().map(|replica| {
+        let ago = replica["seconds_ago"].as_u64();
+        let ago = ago.map_or_else(|| "-".to_owned(), |seconds| format!("{seconds} s ago"));
+        let parts = format!("{} of {}", replica["compared"], replica["parts"]);
+        vec![text(&replica["id"]), text(&replica["sync"]), parts, ago]
     });
     let compared: Vec<Vec<String>> = compared.collect();
     if !compared.is_empty() {
         write_table(&mut out, &["REPLICA", "STATE", "COMPARED", "SINCE"], &compared);
     }
+    let lag = select("lag", &["id", "core", "writes", "lost"]);
     if !lag.is_empty() {
         write_table(&mut out, &["LAGGING", "CORE", "WRITES", "LOST"], &lag);
     }
@@ -167,20 +153,23 @@ fn format_status(status: &Value) -> String {
 /// Writes the topology changes in progress and related advice.
 fn write_changes(out: &mut String, status: &Value) {
     if let Some(moving) = status["moving"].as_u64().filter(|moving| *moving > 0) {
-        let since = status["moving_since"].as_array().cloned().unwrap_or_default();
-        let since: Vec<u64> = since.iter().filter_map(Value::as_u64).collect();
+        let since: Vec<_> =
+            items(&status["moving_since"]).iter().filter_map(Value::as_u64).collect();
         let estimate = match since[..] {
-            [seconds, first] if first > moving && seconds > 0 => {
-                format!(", about {} s remaining", seconds * moving / (first - moving))
+            [seconds, initial] if initial > moving && seconds > 0 => {
+                format!(", about {} s remaining", seconds * moving / (initial - moving))
             }
             _ => String::new(),
         };
-        let _ = writeln!(out, "\n{moving} of 16384 slots are migrating to other members{estimate}");
+        let _ = writeln!(
+            out,
+            "\n{moving} of {SLOT_COUNT} slots are migrating to other members{estimate}"
+        );
     }
-    for member in status["leaving"].as_array().into_iter().flatten() {
+    for member in items(&status["leaving"]) {
         let _ = writeln!(out, "{} is leaving", text(member));
     }
-    for member in status["members"].as_array().into_iter().flatten() {
+    for member in items(&status["members"]) {
         if member["state"] == "dead" && member["node"] != 0 {
             let name = text(&member["id"]);
             let since = member["silent_seconds"].as_u64().map_or_else(String::new, |seconds| {
@@ -193,20 +182,25 @@ fn write_changes(out: &mut String, status: &Value) {
             };
             let _ = writeln!(
                 out,
-                "\n{name} has been unreachable{since}; tombstones are retained until it returns. {remedy} gridkv remove \
-                 {name}"
+                "\n{name} has been unreachable{since}; tombstones are retained until it returns. \
+                 {remedy} gridkv remove {name}"
             );
         }
     }
     if let Some(range_count) = status["lacking"].as_u64().filter(|range_count| *range_count > 0) {
         let _ = writeln!(
             out,
-            "\n{range_count} ranges of this node's replicas may be missing writes and are being recovered"
+            "\n{range_count} ranges of this node's replicas may be missing writes and are being \
+             recovered"
         );
     }
 }
 
-/// Formats a JSON value for display.
+/// Returns the elements of an array, and none for any other value.
+fn items(value: &Value) -> &[Value] {
+    value.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
 fn text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),

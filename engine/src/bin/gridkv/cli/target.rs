@@ -27,7 +27,7 @@ pub(super) struct Target {
     stream: Box<dyn NodeStream>,
     /// The node's maximum value size, or `usize::MAX` if unknown.
     pub(super) value_bytes_max: usize,
-    /// The encoded outstanding requests. `outstanding` records the offset at which each one ends.
+    /// The encoded bytes of the pending requests.
     requests: Vec<u8>,
     outstanding: Vec<Outstanding>,
     replies: Vec<u8>,
@@ -36,8 +36,8 @@ pub(super) struct Target {
     pub(super) written_count: u64,
 }
 
-/// An outstanding request.
 struct Outstanding {
+    /// The offset in `requests` at which this one ends.
     end: usize,
     key: Vec<u8>,
 }
@@ -101,10 +101,8 @@ impl Target {
     pub(super) fn evicted_count(&mut self) -> Result<u64, String> {
         let Value::Bulk(info) = self.call(&[b"INFO", b"stats"])? else { return Ok(0) };
         let info = String::from_utf8_lossy(&info);
-        Ok(info
-            .lines()
-            .find_map(|line| line.strip_prefix("evicted_keys:")?.parse().ok())
-            .unwrap_or(0))
+        let count = info.lines().find_map(|line| line.strip_prefix("evicted_keys:")?.parse().ok());
+        Ok(count.unwrap_or(0))
     }
 
     /// Returns the keys that the node has rejected since the last call.
@@ -114,8 +112,7 @@ impl Target {
 
     /// Queues a write to `key`, and flushes the batch if it is full.
     fn send(&mut self, arguments: &[&[u8]], key: &[u8]) -> Result<(), String> {
-        let is_large =
-            arguments.iter().map(|argument| argument.len()).sum::<usize>() >= LARGE_REQUEST_BYTES;
+        let is_large = arguments.iter().map(|it| it.len()).sum::<usize>() >= LARGE_REQUEST_BYTES;
         if is_large {
             self.flush_batch()?;
         }
@@ -155,12 +152,12 @@ impl Target {
         let started_at = Instant::now();
         while !self.outstanding.is_empty() {
             self.write()?;
-            let (mut requests, mut outstanding, mut start) = (Vec::new(), Vec::new(), 0);
+            let (mut requests, mut outstanding) = (Vec::new(), Vec::new());
+            let mut start = 0;
             for mut it in std::mem::take(&mut self.outstanding) {
                 let range = start..it.end;
                 start = it.end;
-                let reply = self.reply()?;
-                let Value::Error(text) = reply else {
+                let Value::Error(text) = self.reply()? else {
                     self.written_count += 1;
                     continue;
                 };
@@ -187,8 +184,7 @@ impl Target {
     }
 
     fn write(&mut self) -> Result<(), String> {
-        let written = self.stream.write_all(&self.requests);
-        written.map_err(|error| format!("{}: {error}", self.address))
+        self.stream.write_all(&self.requests).map_err(|error| format!("{}: {error}", self.address))
     }
 
     /// Sends one request and returns its reply. No other request may be in flight.

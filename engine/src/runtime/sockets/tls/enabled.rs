@@ -8,10 +8,6 @@ use crate::config::{CertificateUser, ClientCertificates, TlsConfig};
 use crate::error::OpenError;
 
 /// Loads the node's certificate and key.
-///
-/// # Errors
-///
-/// Describes the problem with the options or the files.
 pub(crate) fn identify(config: &TlsConfig) -> Result<Identity, String> {
     let verifies_clients = config.client_certificates != ClientCertificates::Off;
     if config.certificate.as_os_str().is_empty() || config.key.as_os_str().is_empty() {

@@ -7,18 +7,13 @@ const ITERATION_COUNT_MAX: u64 = 100_000;
 
 pub(in crate::standalone) fn lock_without_holder_is_free(node: &mut Node) {
     for _ in 0..ITERATION_COUNT_MAX {
-        let is_delivered = node.mailboxes.iter().flatten().all(|mailboxes| mailboxes.is_empty());
-        if is_delivered
-            && node
-                .cores
-                .iter()
-                .flatten()
-                .all(|core| core.is_settled() && core.waiting_bytes() == 0)
-        {
+        let is_delivered = node.mailboxes.iter().flatten().all(|mailbox| mailbox.is_empty());
+        let mut cores = node.cores.iter().flatten();
+        if is_delivered && cores.all(|core| core.is_settled() && core.waiting_bytes() == 0) {
             return;
         }
         let Some(core) = node.begin_iteration() else { return };
         node.end_iteration(core);
     }
-    panic!("a lock or a request has outlasted all clients");
+    panic!("a lock or a request leaked after all clients finished");
 }

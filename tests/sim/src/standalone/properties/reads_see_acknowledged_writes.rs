@@ -20,13 +20,10 @@ pub(super) fn check(history: &History, read: &Entry) -> bool {
             .filter(|it| it.action == Action::Remove && it.precedes(read))
             .last();
         for (index, write) in list.iter().map(|number| &history.entries[*number]).enumerate() {
-            assert!(
-                write.verdict != Verdict::Refused,
-                "a refused write is there: {write:?} {read:?}"
-            );
-            assert!(!list[..index].contains(&write.number), "a write was made twice: {read:?}");
+            assert!(write.verdict != Verdict::Refused, "read a rejected write: {write:?} {read:?}");
+            assert!(!list[..index].contains(&write.number), "a write was applied twice: {read:?}");
             let is_removed = removal.is_some_and(|removal| write.precedes(removal));
-            assert!(!is_removed, "a removed value is back: {write:?} {removal:?} {read:?}");
+            assert!(!is_removed, "a removed value reappeared: {write:?} {removal:?} {read:?}");
         }
     }
     read.values().next().is_some()

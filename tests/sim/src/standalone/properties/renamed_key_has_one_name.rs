@@ -13,9 +13,6 @@ pub(super) fn check(history: &History, read: &Entry) -> bool {
         return false;
     }
     let may_be_removed = history.evicts || history.removals(&read.keys[0], read).next().is_some();
-    assert!(
-        count == 1 || (count == 0 && may_be_removed),
-        "a read sees a part of a rename: {read:?}"
-    );
+    assert!(count == 1 || (count == 0 && may_be_removed), "read a partial rename: {read:?}");
     true
 }

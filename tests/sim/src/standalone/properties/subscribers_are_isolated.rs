@@ -21,14 +21,12 @@ pub(in crate::standalone) fn subscribers_are_isolated(subscriber: &mut Subscribe
     let mut next = expected.iter().filter_map(|queue| queue.front());
     assert!(
         rest.is_empty() || next.clone().any(|(_, frames)| frames.starts_with(rest)),
-        "a subscriber receives a message that is damaged, out of order or after a gap"
+        "a subscriber received a message that is corrupt, out of order or after a gap"
     );
     if *is_bystander {
         assert!(disconnect.is_none(), "a bystander is disconnected: {disconnect:?}");
-        assert!(
-            next.all(|(published, _)| round <= published + DELAY_ROUNDS_MAX),
-            "a bystander waits too long"
-        );
+        let is_timely = next.all(|(published, _)| round <= published + DELAY_ROUNDS_MAX);
+        assert!(is_timely, "a bystander's message was delayed too long");
     }
     received.drain(..received.len() - rest.len());
 }

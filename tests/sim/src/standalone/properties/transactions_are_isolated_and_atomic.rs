@@ -27,7 +27,7 @@ pub(super) fn check(history: &History, read: &Entry) -> bool {
             let may_vanish_alone =
                 history.evicts || expires_alone || !removals.into_iter().all(is_atomic);
             let is_same = a == b || (may_vanish_alone && (a.ends_with(&b) || b.ends_with(&a)));
-            assert!(is_same, "a read sees a part of a transaction: {read:?}");
+            assert!(is_same, "read a partial transaction: {read:?}");
         }
     }
     true

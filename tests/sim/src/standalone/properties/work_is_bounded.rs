@@ -16,12 +16,8 @@ fn costs(node: &Node) -> [u64; 4] {
     let stats =
         node.cores.iter().flatten().flat_map(|core| core.shards.iter()).map(|it| it.stats());
     let lookups = stats.map(|it| it.hit_count + it.miss_count).sum();
-    [
-        node.disks.iter().map(|disk| disk.counts().read_count).sum(),
-        lookups,
-        node.iteration_count,
-        node.mail_count,
-    ]
+    let reads = node.disks.iter().map(|disk| disk.counts().read_count).sum();
+    [reads, lookups, node.iteration_count, node.mail_count]
 }
 
 /// Runs concurrent clients that read all keys with one kind of request on an otherwise idle node,
@@ -44,7 +40,7 @@ pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
             _ => return client.scan_keys().await,
         };
         let values = (0..options.filler_count).map(|it| Value::Bulk(filler_value(it).into()));
-        assert!(reply == Some(Value::Array(values.collect())), "{kind} finds other values");
+        assert!(reply == Some(Value::Array(values.collect())), "{kind} returned wrong values");
     });
     let node = &mut *node.borrow_mut();
     let (key_count, core_count) = (options.filler_count as u64, options.layout.core_count as u64);
@@ -60,9 +56,6 @@ pub(in crate::standalone) fn work_is_bounded(node: &SharedNode) {
         let cost = (after - before) / client_count as u64;
         node.report
             .raise(&format!("most {name} of {kind}, in percent of the bound"), cost * 100 / bound);
-        assert!(
-            cost <= bound,
-            "a request costs too many {name}: {cost} for {kind} of {key_count} keys"
-        );
+        assert!(cost <= bound, "too many {name}: {cost} for {kind} of {key_count} keys");
     }
 }

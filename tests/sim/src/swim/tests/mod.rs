@@ -13,9 +13,10 @@ fn all_see(simulation: &Simulation, other: usize, state: State) -> bool {
 }
 
 fn deaths(observations: &[Observation]) -> usize {
-    let dead =
-        |it: &&Observation| matches!(it.output, SwimOutput::Changed(it) if it.state == State::Dead);
-    observations.iter().filter(dead).count()
+    let outputs = observations.iter().map(|it| &it.output);
+    outputs
+        .filter(|it| matches!(it, SwimOutput::Changed(Member { state: State::Dead, .. })))
+        .count()
 }
 
 fn conflicts(observations: &[Observation]) -> Vec<(usize, SocketAddr)> {
@@ -27,7 +28,7 @@ fn conflicts(observations: &[Observation]) -> Vec<(usize, SocketAddr)> {
 }
 
 fn await_convergence(simulation: &mut Simulation, time_max: Duration) -> Duration {
-    simulation.run_until(time_max, Simulation::has_converged).expect("they agree in time")
+    simulation.run_until(time_max, Simulation::has_converged).expect("the nodes converge in time")
 }
 
 #[test]
@@ -59,7 +60,7 @@ fn links_keep_members_alive_without_datagrams() {
             (0..count - 1).all(|node| it.sees(node, count - 1) == Some(State::Dead))
         };
         let detected = simulation.run_until(SECOND * 60, others);
-        assert!(detected.is_some(), "seed {seed}: it is not found");
+        assert!(detected.is_some(), "seed {seed}: the pause went undetected");
     }
 }
 
@@ -67,15 +68,16 @@ fn links_keep_members_alive_without_datagrams() {
 fn idle_cluster_sends_only_probes_and_exchanges() {
     let mut simulation = Simulation::cluster(Options::lan(1), 3);
     simulation.run_for(SECOND * 5);
-    let before = simulation.stats();
+    let probes_before = simulation.total(|it| it.probe_count);
+    let datagrams_before = simulation.total(|it| it.datagram_out_count);
+    let exchanges_before = simulation.total(|it| it.exchange_out_count);
     simulation.run_for(SECOND * 60);
-    let after = simulation.stats();
-    let probes = after.probe_count - before.probe_count;
+    let probes = simulation.total(|it| it.probe_count) - probes_before;
     assert!(probes <= 3 * 60_000 / 350 + 3);
     // Expect one ping and one ack per probe, and almost no other datagrams.
-    let datagrams = after.datagram_out_count - before.datagram_out_count;
+    let datagrams = simulation.total(|it| it.datagram_out_count) - datagrams_before;
     assert!(datagrams <= 2 * probes + 3);
-    let exchanges = after.exchange_out_count - before.exchange_out_count;
+    let exchanges = simulation.total(|it| it.exchange_out_count) - exchanges_before;
     assert!((6..=2 * 3 * 60 / 5).contains(&exchanges), "{exchanges} exchanges");
 }
 
@@ -99,7 +101,7 @@ fn start_order_does_not_matter() {
         simulation.input(node, Input::Join(&[Simulation::address(2)]));
     }
     simulation.run_for(SECOND * 3_600);
-    assert!(simulation.stats().exchange_out_count < 2 * 3_600);
+    assert!(simulation.total(|it| it.exchange_out_count) < 2 * 3_600);
     simulation.add();
     await_convergence(&mut simulation, Config::lan().seed_retry_max * 2);
 }
@@ -135,7 +137,7 @@ fn partition_heals_without_new_deaths() {
         // Each dead member is probed once every few intervals. The first one to reply reveals the
         // rest.
         await_convergence(&mut simulation, Config::lan().exchange_interval * 2);
-        assert_eq!(deaths(&simulation.take_observations()), 0, "of {count}");
+        assert_eq!(deaths(&simulation.take_observations()), 0, "{count} nodes");
     }
 }
 
@@ -219,7 +221,6 @@ fn node_returns_with_an_earlier_clock() {
     }
 }
 
-/// A resumed node declares no other node dead, and is readmitted.
 #[test]
 fn paused_node_rejoins_without_declaring_deaths() {
     for seed in 10..20 {
@@ -273,13 +274,15 @@ fn resumed_node_does_not_resurrect_forgotten_member() {
     simulation.pause(1);
     simulation.kill(5);
     simulation.run_for(SECOND * 60);
-    assert_eq!(simulation.sees(0, 5), None, "it is forgotten");
+    assert_eq!(simulation.sees(0, 5), None, "the member is forgotten");
     simulation.take_observations();
     simulation.resume(1);
     simulation.run_for(SECOND * 60);
     assert!(simulation.has_converged());
-    let is_ghost = |it: &&Observation| matches!(it.output, SwimOutput::Changed(member) if member.id == MemberId(6) && it.node != 1);
-    assert_eq!(simulation.take_observations().iter().find(is_ghost), None);
+    for Observation { node, output, .. } in simulation.take_observations() {
+        let is_ghost = matches!(output, SwimOutput::Changed(it) if it.id == MemberId(6));
+        assert!(node == 1 || !is_ghost, "node {node}: {output:?}");
+    }
 }
 
 #[test]
@@ -291,7 +294,7 @@ fn leave_spreads_quickly_and_is_not_a_death() {
     simulation.run_for(Duration::from_millis(50));
     simulation.kill(7);
     let detected = simulation.run_until(SECOND * 5, |it| all_see(it, 7, State::Left));
-    assert!(detected.expect("all know") < SECOND);
+    assert!(detected.expect("all nodes see the departure") < SECOND);
     simulation.run_for(SECOND * 30);
     assert_eq!(deaths(&simulation.take_observations()), 0);
 }
@@ -324,7 +327,6 @@ fn two_hundred_nodes_converge_quickly() {
     assert!(joined.converged_after < SECOND * 20, "{joined:?}");
 }
 
-/// With 10% datagram loss, no node is declared dead.
 #[test]
 fn ten_percent_loss_causes_no_deaths() {
     for seed in 27..32 {
@@ -333,7 +335,7 @@ fn ten_percent_loss_causes_no_deaths() {
         simulation.take_observations();
         simulation.run_for(SECOND * 1_200);
         assert_eq!(deaths(&simulation.take_observations()), 0, "seed {seed}");
-        assert!(simulation.stats().suspicion_count > 0);
+        assert!(simulation.total(|it| it.suspicion_count) > 0);
     }
 }
 

@@ -110,13 +110,13 @@ fn check_recovery_from_faults(seed: u64) {
     assert!(converged.is_some(), "seed {seed}: no convergence after the faults stopped");
     simulation.run_for(SECOND * 20);
     simulation.take_observations();
-    let before = simulation.stats();
+    let probes_before = simulation.total(|it| it.probe_count);
+    let datagrams_before = simulation.total(|it| it.datagram_out_count);
     simulation.run_for(SECOND * 20);
     assert!(simulation.has_converged(), "seed {seed}: convergence does not last");
     assert_eq!(simulation.take_observations(), [], "seed {seed}");
-    let after = simulation.stats();
-    let probes = after.probe_count - before.probe_count;
-    let datagrams = after.datagram_out_count - before.datagram_out_count;
+    let probes = simulation.total(|it| it.probe_count) - probes_before;
+    let datagrams = simulation.total(|it| it.datagram_out_count) - datagrams_before;
     // In addition to regular probes, nodes may still probe dead members that they remember.
     assert!(datagrams <= 2 * probes + 40, "seed {seed}: {datagrams} for {probes} probes");
 }

@@ -38,7 +38,8 @@ pub(super) fn decode(call: &Call<'_>, text: &[u8], settings: &Settings) -> Resul
         return Err(Error::runtime("JSON parser does not support UTF-16 or UTF-32"));
     }
     let mut decoder = Decoder { call, settings, text, position: 0, token_at: 0 };
-    let (mut open, mut token) = (Vec::<OpenTable>::new(), decoder.token()?);
+    let mut open = Vec::<OpenTable>::new();
+    let mut token = decoder.token()?;
     loop {
         let mut value = match token {
             Token::Scalar(value) => value,
@@ -46,8 +47,8 @@ pub(super) fn decode(call: &Call<'_>, text: &[u8], settings: &Settings) -> Resul
                 decoder.check_depth(open.len() + 1)?;
                 let table = call.lua.create_table()?;
                 token = decoder.token()?;
-                if !matches!((mark, &token), (b'[', Token::Mark(b']')) | (b'{', Token::Mark(b'}')))
-                {
+                let closer = if mark == b'[' { b']' } else { b'}' };
+                if !matches!(token, Token::Mark(next) if next == closer) {
                     let key = if mark == b'{' { Some(decoder.key(&mut token)?) } else { None };
                     open.push(OpenTable { table, key, len: 0 });
                     continue;
@@ -130,10 +131,8 @@ impl Decoder<'_> {
             Token::End => "T_END",
             Token::Invalid(problem) => problem,
         };
-        Error::runtime(format!(
-            "Expected {expectation} but found {found} at character {}",
-            self.token_at + 1
-        ))
+        let position = self.token_at + 1;
+        Error::runtime(format!("Expected {expectation} but found {found} at character {position}"))
     }
 
     fn token(&mut self) -> Result<Token> {
@@ -233,11 +232,8 @@ fn numeral_len(text: &[u8], radix: u32) -> usize {
         start + text.iter().skip(start).take_while(|it| char::from(**it).is_digit(radix)).count()
     };
     let integer_end = digits_end(0, radix);
-    let end = if text.get(integer_end) == Some(&b'.') {
-        digits_end(integer_end + 1, radix)
-    } else {
-        integer_end
-    };
+    let has_fraction = text.get(integer_end) == Some(&b'.');
+    let end = if has_fraction { digits_end(integer_end + 1, radix) } else { integer_end };
     if integer_end == 0 && end <= 1 {
         return 0;
     }

@@ -48,9 +48,8 @@ impl Encoder<'_> {
         match (value, number_of(value)) {
             (_, Some(number)) => self.number(number)?,
             (Value::String(text), _) => self.string(&text.as_bytes())?,
-            (Value::Boolean(value), _) => {
-                self.out.extend(if *value { "true" } else { "false" }.bytes());
-            }
+            (Value::Boolean(true), _) => self.out.extend(b"true"),
+            (Value::Boolean(false), _) => self.out.extend(b"false"),
             (Value::Table(table), _) => self.open(table)?,
             _ if value.is_nil() || value.is_null() => self.out.extend(b"null"),
             _ => return Err(cannot_serialise(value, "type not supported")),
@@ -60,11 +59,9 @@ impl Encoder<'_> {
 
     fn open(&mut self, table: &Table) -> Result<()> {
         let Settings { sparse_ratio, sparse_safe_len, encode_depth_max, .. } = *self.settings;
-        if self.open.len() >= encode_depth_max {
-            return Err(Error::runtime(format!(
-                "Cannot serialise, excessive nesting ({})",
-                self.open.len() + 1
-            )));
+        let depth = self.open.len() + 1;
+        if depth > encode_depth_max {
+            return Err(Error::runtime(format!("Cannot serialise, excessive nesting ({depth})")));
         }
         let shape = self.call.shape_of(table)?;
         let is_sparse = |len: &usize| {
@@ -80,10 +77,8 @@ impl Encoder<'_> {
             Some(len) => (None, len),
             None => {
                 self.call.context.check_buffer((self.key_count + shape.count) * KEY_BYTES)?;
-                let keys = table
-                    .pairs::<Value, Value>()
-                    .map(|pair| Ok(pair?.0))
-                    .collect::<Result<Vec<_>>>()?;
+                let pairs = table.pairs::<Value, Value>();
+                let keys = pairs.map(|pair| Ok(pair?.0)).collect::<Result<Vec<_>>>()?;
                 let len = keys.len();
                 self.key_count += len;
                 (Some(keys), len)
@@ -144,8 +139,8 @@ impl Encoder<'_> {
             for &byte in chunk {
                 match byte {
                     b'"' | b'\\' | b'/' => self.out.extend([b'\\', byte]),
-                    8 => self.out.extend(b"\\b"),
-                    12 => self.out.extend(b"\\f"),
+                    b'\x08' => self.out.extend(b"\\b"),
+                    b'\x0c' => self.out.extend(b"\\f"),
                     b'\t' => self.out.extend(b"\\t"),
                     b'\n' => self.out.extend(b"\\n"),
                     b'\r' => self.out.extend(b"\\r"),

@@ -15,6 +15,9 @@ use mlua::{IntoLua, Lua, Result, Table, Value};
 
 use super::native::{Call, DIGIT_COUNT, Natives};
 
+const ON_OFF: &[Switch] = &[Switch::On, Switch::Off];
+const ON_OFF_NULL: &[Switch] = &[Switch::On, Switch::Off, Switch::Null];
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Switch {
     Off,
@@ -61,26 +64,28 @@ const FUNCTIONS: [(&str, Function); 9] = [
     }),
     ("encode_sparse_array", |call, settings| {
         Ok(vec![
-            switch(call, &mut settings.converts_sparse_arrays, false)?,
+            switch(call, &mut settings.converts_sparse_arrays, ON_OFF)?,
             integer(call, 2, &mut settings.sparse_ratio, 0..=INT_MAX)?,
             integer(call, 3, &mut settings.sparse_safe_len, 0..=INT_MAX)?,
         ])
     }),
-    ("encode_max_depth", |call, it| {
-        Ok(vec![integer(call, 1, &mut it.encode_depth_max, 1..=INT_MAX)?])
+    ("encode_max_depth", |call, settings| {
+        Ok(vec![integer(call, 1, &mut settings.encode_depth_max, 1..=INT_MAX)?])
     }),
-    ("decode_max_depth", |call, it| {
-        Ok(vec![integer(call, 1, &mut it.decode_depth_max, 1..=INT_MAX)?])
+    ("decode_max_depth", |call, settings| {
+        Ok(vec![integer(call, 1, &mut settings.decode_depth_max, 1..=INT_MAX)?])
     }),
-    ("encode_number_precision", |call, it| {
-        Ok(vec![integer(call, 1, &mut it.digit_count, 1..=DIGIT_COUNT)?])
+    ("encode_number_precision", |call, settings| {
+        Ok(vec![integer(call, 1, &mut settings.digit_count, 1..=DIGIT_COUNT)?])
     }),
-    ("encode_keep_buffer", |call, it| Ok(vec![switch(call, &mut it.keeps_buffer, false)?])),
-    ("encode_invalid_numbers", |call, it| {
-        Ok(vec![switch(call, &mut it.encodes_invalid_numbers, true)?])
+    ("encode_keep_buffer", |call, settings| {
+        Ok(vec![switch(call, &mut settings.keeps_buffer, ON_OFF)?])
     }),
-    ("decode_invalid_numbers", |call, it| {
-        Ok(vec![switch(call, &mut it.decodes_invalid_numbers, false)?])
+    ("encode_invalid_numbers", |call, settings| {
+        Ok(vec![switch(call, &mut settings.encodes_invalid_numbers, ON_OFF_NULL)?])
+    }),
+    ("decode_invalid_numbers", |call, settings| {
+        Ok(vec![switch(call, &mut settings.decodes_invalid_numbers, ON_OFF)?])
     }),
 ];
 
@@ -92,7 +97,8 @@ pub(super) fn library(lua: &Lua, natives: &Natives) -> Result<Table> {
     for (name, function) in FUNCTIONS {
         let stored = Rc::clone(&stored);
         natives.add(lua, &library, name, move |call| {
-            let (run, (stored_run, settings)) = (call.context.run_count.get(), stored.get());
+            let run = call.context.run_count.get();
+            let (stored_run, settings) = stored.get();
             let mut settings = if stored_run == run { settings } else { DEFAULTS };
             let results = function(call, &mut settings);
             stored.set((run, settings));
@@ -125,7 +131,7 @@ fn integer(
 }
 
 /// Sets a switch if the first argument is given, and returns it.
-fn switch(call: &Call<'_>, setting: &mut Switch, allows_null: bool) -> Result<Value> {
+fn switch(call: &Call<'_>, setting: &mut Switch, allowed: &[Switch]) -> Result<Value> {
     *setting = match call.get(1) {
         None => *setting,
         Some(Value::Boolean(true)) => Switch::On,
@@ -133,7 +139,7 @@ fn switch(call: &Call<'_>, setting: &mut Switch, allows_null: bool) -> Result<Va
         Some(_) => match &*call.string(1)?.as_bytes() {
             b"on" => Switch::On,
             b"off" => Switch::Off,
-            b"null" if allows_null => Switch::Null,
+            b"null" if allowed.contains(&Switch::Null) => Switch::Null,
             _ => return Err(call.bad_argument(1, "invalid option")),
         },
     };

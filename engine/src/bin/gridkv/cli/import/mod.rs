@@ -14,10 +14,9 @@ mod source;
 use std::collections::BTreeMap;
 use std::io::{BufWriter, Stderr, Write};
 use std::path::Path;
-use std::process::ExitCode;
 use std::time::SystemTime;
 
-use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use clap::{Arg, ArgMatches, Command, value_parser};
 use gridkv::{KEY_BYTES_MAX, ValueType, WallTime};
 use gridkv_cluster::hash::Fields;
 use gridkv_cluster::{ShardRange, TokenKey};
@@ -29,7 +28,7 @@ use self::source::Source;
 use super::admin::node_flag;
 use super::doctor::allowed_memory_bytes;
 use super::target::{Refused, TOO_LARGE, Target};
-use super::{flag, print_line, random, required};
+use super::{flag, print_line, random, required, switch};
 
 /// Maximum number of bytes printed of a skipped key.
 const PRINTED_KEY_BYTES_MAX: usize = 1 << 10;
@@ -39,28 +38,25 @@ const VALUE_BYTES_MAX: usize = 512 << 20;
 pub(super) fn command() -> Command {
     let path = Arg::new("file").value_name("PATH").required(true);
     let database = flag("database", "N", "imports database N and ignores the others [default: 0]");
-    let partial = Arg::new("partial").long("partial").action(ArgAction::SetTrue);
     Command::new("import")
-        .about("copies the strings and hashes of a Redis or Valkey dump or append-only log to a running node")
+        .about(
+            "copies the strings and hashes of a Redis or Valkey dump or append-only log to a \
+             running node",
+        )
         .arg(path.help("a dump.rdb, an appendonlydir, its manifest, or a single append-only file"))
         .arg(node_flag())
         .arg(database.value_parser(value_parser!(u64)))
-        .arg(partial.help("exits with status 0 even if data was skipped"))
+        .arg(switch("partial", "exits with status 0 even if data was skipped"))
 }
 
-pub(super) fn run(matches: &ArgMatches) -> ExitCode {
-    let (path, database) =
-        (Path::new(required(matches, "file")), matches.get_one("database").copied());
-    match import(path, required(matches, "node"), database) {
-        Ok(report) => {
-            print_line(&report.summary());
-            if report.skipped.is_empty() || matches.get_flag("partial") {
-                return ExitCode::SUCCESS;
-            }
-            crate::fail("the import is incomplete; use --partial to accept the skipped data")
-        }
-        Err(problem) => crate::fail(&problem),
+pub(super) fn run(matches: &ArgMatches) -> Result<(), String> {
+    let path = Path::new(required(matches, "file"));
+    let report = import(path, required(matches, "node"), matches.get_one("database").copied())?;
+    print_line(&report.summary());
+    if report.skipped.is_empty() || matches.get_flag("partial") {
+        return Ok(());
     }
+    Err("the import is incomplete; use --partial to accept the skipped data".to_owned())
 }
 
 #[derive(Default)]
@@ -92,7 +88,7 @@ impl Report {
 fn import(path: &Path, address: &str, database: Option<u64>) -> Result<Report, String> {
     let source = Source::open(path)?;
     let value_bytes_max = Target::connect(address)?.value_bytes_max.min(VALUE_BYTES_MAX);
-    let replayed_count = source.parts().iter().map(|part| part.command_count).sum();
+    let replayed_count = source.parts.iter().map(|part| part.command_count).sum();
     let recovered = replay(&source, value_bytes_max, replayed_count)?;
     let mut import = Import {
         // Reconnect, because the node may close a connection that is idle during a long replay.
@@ -136,12 +132,12 @@ fn replay(
     let too_large =
         |error: OutOfMemory| format!("{error}; import a dump (SAVE) instead, which is streamed");
     if command_count > 0 {
-        source.for_each_entry(|entry| match source.touched.contains(&entry.key) {
-            true => replay.load(entry).map_err(too_large),
-            false => Ok(()),
+        source.for_each_entry(|entry| {
+            let is_touched = source.touched.contains(&entry.key);
+            if is_touched { replay.load(entry).map_err(too_large) } else { Ok(()) }
         })?;
     }
-    for part in source.parts() {
+    for part in &source.parts {
         replay.begin_file();
         part.for_each_command(|arguments| replay.apply(arguments).map_err(too_large))?;
     }
@@ -164,10 +160,10 @@ impl Import {
         let evicted_before = self.target.evicted_count()?;
         let has_commands = self.report.replayed_count > 0;
         source.for_each_entry(|entry| {
-            match has_commands && source.touched.contains(&entry.key) {
-                true => Ok(()),
-                false => recovered.untouched(entry).map_or(Ok(()), |key| self.write(key)),
+            if has_commands && source.touched.contains(&entry.key) {
+                return Ok(());
             }
+            recovered.untouched(entry).map_or(Ok(()), |key| self.write(key))
         })?;
         recovered.into_keys().try_for_each(|key| self.write(key))?;
         self.target.flush_batch()?;
@@ -184,8 +180,9 @@ impl Import {
     fn write(&mut self, recovered: RecoveredKey) -> Result<(), String> {
         let RecoveredKey { database, key, value, expires_at } = recovered;
         let expires_at = expires_at.map(|at| WallTime::from_millis(at).as_millis());
+        let live_count = |hash: &[u8]| Fields::of(hash).live_count(self.now);
         let is_expired = expires_at.is_some_and(|at| at <= self.now.as_millis())
-            || matches!(&value, Ok(Value::Hash(hash)) if Fields::of(hash).live_count(self.now) == 0);
+            || matches!(&value, Ok(Value::Hash(hash)) if live_count(hash) == 0);
         match value {
             _ if self.database.is_some_and(|chosen| chosen != database) => {}
             _ if is_expired => self.report.expired_count += 1,
@@ -225,10 +222,8 @@ impl Import {
             self.skip("unsupported command", &description);
         }
         if source.is_truncated {
-            self.skip(
-                "truncated tail",
-                "the incomplete command or transaction at the end of the log",
-            );
+            let description = "the incomplete command or transaction at the end of the log";
+            self.skip("truncated tail", description);
         }
     }
 

@@ -13,8 +13,9 @@ use gridkv_core::aof::{TouchedKeys, manifest};
 use gridkv_core::rdb::{Commands, Entries, Entry};
 
 /// The validated input.
+#[derive(Default)]
 pub(super) struct Source {
-    parts: Vec<Part>,
+    pub(super) parts: Vec<Part>,
     pub(super) touched: TouchedKeys,
     /// The function libraries in the dump.
     pub(super) libraries: Vec<String>,
@@ -40,28 +41,18 @@ fn file_error(path: &Path, problem: impl std::fmt::Display) -> String {
 impl Source {
     /// Opens and validates all files that `path` refers to, reading each once.
     ///
-    /// # Errors
-    ///
-    /// Returns a message that names the file if one is missing or corrupt, or if `path` is only one
-    /// part of a multi-part log.
+    /// Fails if a file is missing or corrupt, or if `path` is only one part of a multi-part log.
     pub(super) fn open(path: &Path) -> Result<Self, String> {
         let paths = resolve(path)?;
         let parts = paths.into_iter().map(Part::open).collect::<Result<Vec<_>, _>>()?;
         if matches!(&parts[..], [only] if only.len == 0 && only.path == path) {
             return Err(file_error(path, "the file is empty"));
         }
-        let mut source = Self {
-            parts: Vec::new(),
-            touched: TouchedKeys::default(),
-            libraries: Vec::new(),
-            is_truncated: false,
-        };
+        let mut source = Self::default();
         for mut part in parts {
             if let Some(previous) = source.parts.last().filter(|_| source.is_truncated) {
-                return Err(file_error(
-                    &previous.path,
-                    "truncated, but not the last file of the log",
-                ));
+                let problem = "truncated, but not the last file of the log";
+                return Err(file_error(&previous.path, problem));
             }
             source.validate(&mut part).map_err(|error| file_error(&part.path, error))?;
             source.parts.push(part);
@@ -107,10 +98,6 @@ impl Source {
         self.is_truncated |= is_in_transaction;
         (part.dump_len, part.command_count) = (dump_len, command_count);
         Ok(())
-    }
-
-    pub(super) fn parts(&self) -> &[Part] {
-        &self.parts
     }
 
     /// Calls `visit` for each key of the dump, if there is one.
@@ -178,10 +165,8 @@ fn resolve(path: &Path) -> Result<Vec<PathBuf>, String> {
     let is_base = name.ends_with(b".base.rdb") || name.ends_with(b".base.aof");
     let has_manifest = || find_manifests(&path.with_file_name(".")).is_ok_and(|it| !it.is_empty());
     if name.ends_with(b".incr.aof") || is_base && has_manifest() {
-        return Err(file_error(
-            path,
-            "only a part of an append-only log; specify its directory or manifest",
-        ));
+        let problem = "only a part of an append-only log; specify its directory or manifest";
+        return Err(file_error(path, problem));
     }
     Ok(vec![path.to_owned()])
 }

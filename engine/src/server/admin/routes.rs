@@ -1,0 +1,136 @@
+//! The endpoints of the admin port. Each blocks its thread until the cores have replied.
+
+use std::fmt::Display;
+
+use futures_lite::future::block_on;
+use gridkv_core::error::Error;
+use percent_encoding::percent_decode_str;
+
+use super::live;
+use super::overview::Overview;
+use crate::api::handle::Handle;
+use crate::api::health::Health;
+use crate::peers::changes::{self, AdminRequest};
+use crate::peers::{backup, repair};
+use crate::runtime::clock::wall_time;
+
+pub(super) struct Response {
+    pub(super) status: u16,
+    pub(super) body: String,
+}
+
+impl Response {
+    /// Creates a response whose body is `text` and a line feed.
+    pub(super) fn line(status: u16, text: impl Display) -> Self {
+        Self { status, body: format!("{text}\n") }
+    }
+
+    pub(super) fn unavailable(reason: impl Display) -> Self {
+        Self::line(503, reason)
+    }
+
+    /// Reports an operation that was either carried out or rejected.
+    fn from_outcome(outcome: Result<String, String>) -> Self {
+        outcome.map_or_else(|reason| Self::line(409, reason), |summary| Self::line(200, summary))
+    }
+}
+
+pub(super) fn get(target: &str, handle: &Handle) -> Result<Response, Error> {
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let ok = |body| Response { status: 200, body };
+    Ok(match path {
+        "/" => ok(live::page()),
+        // The caller streams the events.
+        "/live" => ok(String::new()),
+        "/metrics" => ok(block_on(handle.render_metrics(query == "per_core=1"))?),
+        "/status" => serde_json::to_string(&block_on(Overview::collect(handle))?)
+            .map_or_else(Response::unavailable, |json| Response::line(200, json)),
+        "/healthz" => match handle.stopped_cores().as_slice() {
+            [] => Response::line(200, "ok"),
+            stopped => Response::unavailable(format!("stopped cores: {stopped:?}")),
+        },
+        "/readyz" => readiness(&block_on(handle.health())?, Health::is_ready),
+        "/readyz/writes" => readiness(&block_on(handle.health())?, Health::takes_writes),
+        _ => {
+            let paths = "/, /metrics, /status, /healthz, /readyz";
+            Response::line(404, format!("not found; available paths: {paths}"))
+        }
+    })
+}
+
+fn readiness(health: &Health, is_ready: fn(&Health) -> bool) -> Response {
+    if is_ready(health) {
+        match &health.writes_refused {
+            Some(reason) => Response::line(200, format!("ready for reads and deletions; {reason}")),
+            None => Response::line(200, "ready"),
+        }
+    } else if health.reasons().is_empty() {
+        Response::unavailable("waiting for the other members to learn about this node")
+    } else {
+        Response::unavailable(health.reasons().join("\n"))
+    }
+}
+
+/// Executes an operator command sent by `gridkv drain`, `leave`, `remove` and similar subcommands.
+pub(super) fn post(target: &str, handle: &Handle) -> Result<Response, Error> {
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let param = |name: &str| {
+        let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+        let (_, value) = pairs.find(|(key, _)| *key == name)?;
+        Some(percent_decode_str(value).decode_utf8_lossy().into_owned())
+    };
+    let is_set = |name| param(name).is_some_and(|value| value == "true");
+    let (is_forced, accepts_loss) = (is_set("force"), is_set("accept_loss"));
+    let request = match (path, param("member").filter(|name| !name.is_empty())) {
+        ("/snapshot", _) => return Ok(snapshot(handle, param("name"))),
+        ("/drain", _) => return set_draining(handle, !is_set("undo")),
+        ("/repair", _) => return start_repair(handle, param("id")),
+        ("/leave", _) => AdminRequest::Leave { is_forced },
+        ("/recover", _) => AdminRequest::AcceptLoss,
+        ("/remove", Some(member)) => AdminRequest::Remove { member, is_forced, accepts_loss },
+        ("/revoke", Some(member)) => AdminRequest::Revoke { member, accepts_loss },
+        ("/cancel", Some(member)) => AdminRequest::Stay { member },
+        ("/remove" | "/revoke" | "/cancel", None) => {
+            return Ok(Response::line(400, "missing parameter member=NAME"));
+        }
+        ("/replicas", _) => {
+            let number = |name| param(name).map_or(Some(0), |text| text.parse::<u8>().ok());
+            let Some((count, write_min)) = number("count").zip(number("min_copies")) else {
+                return Ok(Response::line(400, "expected count=N and optionally min_copies=M"));
+            };
+            AdminRequest::Replicas(count, write_min)
+        }
+        _ => {
+            let text = "not found; available operations: /drain, /leave, /remove, /revoke, \
+                        /cancel, /replicas, /repair, /recover, /snapshot";
+            return Ok(Response::line(404, text));
+        }
+    };
+    block_on(changes::order(handle, request)).map(Response::from_outcome)
+}
+
+fn snapshot(handle: &Handle, name: Option<String>) -> Response {
+    let Some(name) = name else { return Response::line(400, "missing parameter name=NAME") };
+    Response::from_outcome(backup::snapshot_cluster(handle, &name))
+}
+
+fn set_draining(handle: &Handle, is_draining: bool) -> Result<Response, Error> {
+    block_on(handle.drain(is_draining))?;
+    Ok(if is_draining {
+        Response::line(200, "draining: clients are directed to other nodes")
+    } else {
+        Response::line(200, "no longer draining: clients are served again")
+    })
+}
+
+/// Starts a repair, or resumes the one with this `id`. Returns its status as a JSON object.
+fn start_repair(handle: &Handle, id: Option<String>) -> Result<Response, Error> {
+    if !handle.is_replicated() {
+        return Ok(Response::line(409, "this node is not part of a cluster"));
+    }
+    let Ok(id) = id.map_or_else(|| Ok(wall_time().as_millis()), |id| id.parse()) else {
+        return Ok(Response::line(400, "id must be a number"));
+    };
+    let status = block_on(repair::repair(handle, id))?;
+    Ok(Response::line(200, serde_json::json!(status)))
+}
